@@ -1,5 +1,5 @@
-//! The least that can be process 1, to compare Podium's boot and idling with: it says that it is there, and powers off. With
-//! `bare.stay` on the kernel's command line it sleeps for ever instead.
+//! Minimal PID 1, the baseline for boot time and idle benchmarks. It prints a line and powers off, or sleeps forever if the kernel command
+//! line has `bare.stay`.
 
 use rustix::system::{RebootCommand, reboot};
 
@@ -14,7 +14,7 @@ fn main() {
             std::thread::park();
         }
     }
-    // Only root may, so that started by mistake on a host this does nothing but for root; and there it must be process 1.
+    // Power off only as PID 1, in case this binary is run on a host by mistake.
     if std::process::id() == 1 {
         let _ = reboot(RebootCommand::PowerOff);
     }

@@ -1,7 +1,6 @@
-//! A new user's first hour: what the clients that people have do with a cluster, and what comes of each command, as a table.
+//! Client compatibility harness: runs common client commands against a cluster and tabulates the results.
 //!
-//! The commands are data ([`KUBECTL`], [`HELM`]); [`Language`] has programs that are made with libraries. All that is used is a kubeconfig,
-//! so the cluster may be any.
+//! [`KUBECTL`] and [`HELM`] list the commands, and [`Language`] covers client libraries. Any cluster with a kubeconfig will do.
 
 mod commands;
 mod libraries;
@@ -22,23 +21,22 @@ pub use libraries::{Language, STEPS};
 pub use listeners::ListeningCommand;
 pub use operators::{kettles, operators, wheels};
 
-/// Where the files are that commands name.
+/// Returns the directory of the client fixtures.
 #[must_use]
 pub fn files() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients")
 }
 
-/// A program, and the namespace that is its own.
+/// A client binary with its own namespace.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// What runs.
     pub tool: Tool,
-    /// In which namespace; its name in the table, too.
+    /// The client's namespace, which is also its column heading.
     pub namespace: String,
 }
 
 impl Client {
-    /// Runs one command to its end, and tells how long it took.
+    /// Runs a command, checks its output and returns its duration.
     fn run(&self, (command, expected): Command, node: &str) -> anyhow::Result<Duration> {
         let place = |word: &str| word.replace("NS", &self.namespace).replace("NODE", node);
         let word = |word: &str| match word.strip_prefix("./") {
@@ -50,11 +48,11 @@ impl Client {
         arguments.extend(words.iter().map(String::as_str));
         let started = Instant::now();
         let mut run = self.tool.command(&arguments);
-        // For the one that listens.
+        // Input for the command that reads stdin.
         let typed = File::open(files().join("web.yaml"))?;
         let output = run.env("KUBE_EDITOR", "sed -i s/blue/green/").stdin(typed).output()?;
         let said = String::from_utf8_lossy(&output.stdout);
-        // Of `diff`, 1 is the answer that there is a difference.
+        // `kubectl diff` exits with 1 when it finds a difference.
         let is_answer = command.starts_with("diff") && output.status.code() == Some(1);
         let expected = place(expected);
         ensure!(
@@ -68,10 +66,10 @@ impl Client {
     }
 }
 
-/// What came of something for each client: how long it took, or why it failed.
+/// One result per client: a duration or an error.
 pub type ClientResults = Vec<anyhow::Result<Duration>>;
 
-/// What came of commands.
+/// Command results by client.
 #[derive(Debug, Default)]
 pub struct Table {
     clients: Vec<String>,
@@ -79,16 +77,14 @@ pub struct Table {
 }
 
 impl Table {
-    /// An empty one, for these clients.
+    /// Creates an empty table for these clients.
     #[must_use]
     pub fn new(clients: Vec<String>) -> Self {
         Self { clients, rows: Vec::new() }
     }
 
-    /// Runs all commands in order. The clients do each side by side, but for those about the machine, which they share.
-    ///
-    /// # Errors
-    /// The first failure, if one is the end (`stop`); otherwise it stands in the table.
+    /// Runs all commands in order. Clients run in parallel, except for commands on the shared node. With `stop`, the first failure is
+    /// returned instead of recorded.
     pub fn of(
         clients: &[Client],
         commands: &[Command],
@@ -107,10 +103,7 @@ impl Table {
         Ok(table)
     }
 
-    /// Adds a row and prints it.
-    ///
-    /// # Errors
-    /// A cell is a failure, and one is the end (`stop`).
+    /// Adds and prints a row. With `stop`, a failed cell is returned as an error.
     pub fn add(&mut self, what: &str, mut cells: ClientResults, stop: bool) -> anyhow::Result<()> {
         let failed = cells.iter().position(Result::is_err).filter(|_| stop);
         if let Some(failed) = failed {
@@ -124,13 +117,13 @@ impl Table {
         Ok(())
     }
 
-    /// How many cells are failures.
+    /// Counts the failed cells.
     #[must_use]
     pub fn failures(&self) -> usize {
         self.rows.iter().flat_map(|(_, cells)| cells).filter(|cell| cell.is_err()).count()
     }
 
-    /// For a page: `ok`, or what the client said at last.
+    /// Renders the table in Markdown, with `ok` or the last error line in each cell.
     #[must_use]
     pub fn markdown(&self) -> String {
         let lines = "---|".repeat(self.clients.len());
@@ -150,7 +143,7 @@ impl Table {
     }
 }
 
-/// Does the same for all at once, and keeps their order.
+/// Maps over the items in parallel and preserves their order.
 pub fn side_by_side<T: Sync>(
     all: &[T],
     work: impl Fn(&T) -> anyhow::Result<Duration> + Sync,
@@ -166,7 +159,7 @@ fn told(cell: &anyhow::Result<Duration>) -> String {
     cell.as_ref().map_or_else(|_| "failed".to_owned(), |it| format!("{:.1} s", it.as_secs_f64()))
 }
 
-/// The last line of what was said, fit for a cell.
+/// Formats the last output line for a table cell.
 fn last_words(said: &str) -> String {
     const MOST: usize = 160;
     let line = said.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing");
@@ -179,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_says_what_failed_and_why() {
+    fn markdown_table_shows_failures_and_causes() {
         let mut table = Table::new(vec!["a".to_owned(), "b".to_owned()]);
         let failed = Err(anyhow::anyhow!("b: get: exit status: 1\n\nerror: x | y\n"));
         table.add("get", vec![Ok(Duration::ZERO), failed], false).expect("it goes on");

@@ -1,6 +1,4 @@
-//! Pages of `docs/` that people write and programs fill in: what stands between two marks is a program's.
-//!
-//! [`runner`] runs the commands of a page.
+//! Generated sections in documentation pages, delimited by marker comments. [`runner`] runs a page's commands.
 
 use std::path::Path;
 
@@ -8,10 +6,7 @@ use anyhow::Context as _;
 
 pub mod runner;
 
-/// Replaces what stands between the marks `<!-- NAME: begin -->` and `<!-- NAME: end -->` of a page.
-///
-/// # Errors
-/// The page cannot be read or written, or has no such marks.
+/// Replaces the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page. Fails if a marker is missing.
 pub fn fill(page: &Path, name: &str, text: &str) -> anyhow::Result<()> {
     let old = std::fs::read_to_string(page).with_context(|| page.display().to_string())?;
     let new = filled(&old, name, text).with_context(|| page.display().to_string())?;
@@ -30,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_stands_between_the_marks_is_replaced() {
+    fn fill_replaces_only_text_between_markers() {
         let page = "prose\n<!-- a: begin -->\nold\n<!-- a: end -->\nmore\n";
         let new = filled(page, "a", "new\n").expect("marks");
         assert_eq!(new, "prose\n<!-- a: begin -->\nnew\n<!-- a: end -->\nmore\n");

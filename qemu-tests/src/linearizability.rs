@@ -1,37 +1,33 @@
-//! Is a history of reads and writes linearizable (Herlihy and Wing, 1990)?
+//! Linearizability checker for register histories (Herlihy and Wing, 1990).
 //!
-//! The history of each register is checked by itself, because linearizability is local: the algorithm is Wing and Gong's
-//! search with Lowe's memory of the places it has been ("Testing for linearizability", 2017), as Porcupine and Knossos do it.
-//! A write whose answer never came may have happened at any time after its call, or never.
+//! Linearizability is local, so each register is checked separately, by Wing and Gong's search with Lowe's memoization ("Testing for
+//! linearizability", 2017), as in Porcupine and Knossos. An unanswered write may take effect at any time after its call, or never.
 //!
-//! Every write of a register writes another value. That keeps the search short: an unanswered write that nobody has read need
-//! not have happened, and one that somebody has read had happened by the time that the reader knew.
+//! Written values are unique, which keeps the search short: an unanswered write that was never read can be dropped, and one that was read
+//! took effect before that read returned.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::time::Duration;
 
-/// What a client did.
+/// A register operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// It read this value. A register that was never written holds 0.
+    /// A read that returned this value. Registers start at 0.
     Read(u64),
-    /// It wrote this value.
+    /// A write of this value.
     Write(u64),
 }
 
 /// One operation, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who did it.
     pub client: usize,
-    /// On which register.
     pub register: usize,
-    /// What.
     pub action: Action,
-    /// When it was asked for. All clients have the same clock.
+    /// Invocation time, on a clock that all clients share.
     pub called: Duration,
-    /// When the answer was there; `None` for a write of which it is not known whether it happened.
+    /// Response time; `None` for a write with an unknown outcome.
     pub answered: Option<Duration>,
 }
 
@@ -51,14 +47,13 @@ impl fmt::Display for Operation {
     }
 }
 
-/// Why no order explains a history.
+/// Evidence that a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The register.
     pub register: usize,
-    /// How many of its operations the longest attempt explained.
+    /// Length of the longest linearizable prefix found.
     pub explained: usize,
-    /// What could not be put after them, in the order of the calls.
+    /// The operations that could not be linearized next, in call order.
     pub stuck: Vec<Operation>,
 }
 
@@ -75,13 +70,8 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// Checks a history, register by register.
-///
-/// # Errors
-/// The first register whose operations no order explains.
-///
-/// # Panics
-/// A value of a register was written twice: the clients are wrong, and what follows would mean nothing.
+/// Checks each register's history and returns the first violation. Panics if a value was written twice to a register, which is a bug in the
+/// test clients.
 pub fn check(history: &[Operation]) -> Result<(), Violation> {
     let mut registers: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
     for operation in history {
@@ -102,7 +92,7 @@ pub fn check(history: &[Operation]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The longest time in which no write was answered, from the first answer to the last.
+/// Returns the longest interval between consecutive write acknowledgements.
 #[must_use]
 pub fn longest_gap(history: &[Operation]) -> Duration {
     let writes = history.iter().filter(|it| matches!(it.action, Action::Write(_)));
@@ -111,7 +101,7 @@ pub fn longest_gap(history: &[Operation]) -> Duration {
     answers.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
-/// Gives unanswered writes the bounds that reads of them imply, and drops those that nobody has read.
+/// Bounds unanswered writes by the reads that observed them, and drops those that were never read.
 fn settle(operations: Vec<Operation>) -> Vec<Operation> {
     let mut first_read: BTreeMap<u64, Duration> = BTreeMap::new();
     for operation in &operations {
@@ -123,7 +113,7 @@ fn settle(operations: Vec<Operation>) -> Vec<Operation> {
         if operation.answered.is_none() {
             match operation.action {
                 Action::Write(value) => operation.answered = Some(*first_read.get(&value)?),
-                // A read without an answer has seen nothing.
+                // An unanswered read observed nothing.
                 Action::Read(_) => return None,
             }
         }
@@ -134,19 +124,19 @@ fn settle(operations: Vec<Operation>) -> Vec<Operation> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Edge {
-    // At the same instant a call comes before an answer: then the two overlap, and either order will do.
+    // At equal times a call sorts before a response, so the two operations overlap.
     Call,
     Answer,
 }
 
-/// A doubly linked list of calls and answers in the order of time; what is put in order is taken out of it.
+/// Doubly linked list of calls and responses in time order. Linearized operations are removed from it.
 struct Search {
     operations: Vec<Operation>,
     /// Index 0 is the list's head; `events[i - 1]` is entry i's.
     events: Vec<(Edge, usize)>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The entry of each operation's answer.
+    /// The list index of each operation's response.
     answer_of: Vec<usize>,
 }
 
@@ -202,7 +192,7 @@ impl Search {
                 entry = self.next[entry];
                 continue;
             }
-            // An answer that is still there: its operation, or one before it, must come first, and none of them can.
+            // Reached a pending response, so no open operation can be linearized next: backtrack.
             if taken.len() >= best.explained {
                 best.explained = taken.len();
                 best.stuck = self.open_before(entry);
@@ -234,7 +224,7 @@ impl Search {
         }
     }
 
-    /// The operations that have been called before `entry` and are not in order yet.
+    /// Returns the operations called before `entry` that are not yet linearized.
     fn open_before(&self, entry: usize) -> Vec<Operation> {
         let mut open = Vec::new();
         let mut at = self.next[0];

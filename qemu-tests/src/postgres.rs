@@ -1,7 +1,7 @@
-//! PostgreSQL on a replicated volume, under a writer on the host that remembers every transaction that was acknowledged.
+//! Durability harness: PostgreSQL on a replicated volume, and a writer on the host that records every acknowledged transaction.
 //!
-//! The writer speaks to all machines at once, each at its own port. So a database that was replaced and still answers is heard too, and
-//! whatever it acknowledges has to be in the one that has replaced it.
+//! The writer connects to every machine, so it also reaches a replaced database that still responds. Anything that one acknowledges must
+//! exist in its replacement.
 
 use std::time::Instant;
 
@@ -22,17 +22,17 @@ pub use failure::MachineFault;
 use protocol::Connection;
 use writer::Writer;
 
-/// The one pod.
+/// The database pod.
 pub const POD: &str = "db-0";
-/// Its claim. It names no class: three machines give it a replicated volume.
+/// The database's PVC. It has no class, and the default on three machines is a replicated volume.
 pub const CLAIM: &str = "data-db-0";
 const PORT: u16 = 5432;
-/// A machine may be silent for ten seconds. Three that have the host for themselves never are.
+/// Tolerates ten seconds of missed heartbeats, which is enough for three machines on an otherwise idle host.
 const TIMINGS_FACTOR: u32 = 3;
-/// So many acknowledgements show that it works, and have a fault meet a writer that is under way.
+/// Acknowledgements required to consider the database healthy and the writer active.
 const WRITES: usize = 10;
 
-/// A volume that is empty gets the folder of the image. If that happens a second time, the writer misses all its rows.
+/// The database manifest. An empty volume is seeded from the image, so an unexpected second seeding shows up as lost rows.
 const DATABASE: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
@@ -65,16 +65,13 @@ spec:
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 128Mi}}}
 ";
 
-/// See the module.
+/// A running database with its writer.
 pub struct Database {
     writer: Writer,
 }
 
 impl Database {
-    /// Three machines on blank disks, whose timers are less slow than the rig's usually are: a loss is mostly waiting for them.
-    ///
-    /// # Errors
-    /// As of [`blank`].
+    /// Options for three blank machines with a reduced `timings.factor`, because failover time is mostly timeouts.
     pub fn machines(name: &str) -> anyhow::Result<ClusterOptions> {
         let adjust = |config: &mut Document| {
             if let Some(timings) = &mut config.timings {
@@ -84,11 +81,8 @@ impl Database {
         Ok(ClusterOptions { machines: 3, adjust, ..blank(name)? })
     }
 
-    /// Starts it, and waits until it is written to and its copies are in sync. All machines get the image first: how long that takes
-    /// is no part of a loss.
-    ///
-    /// # Errors
-    /// A package cannot be had, or it does not come so far.
+    /// Starts the database, and waits until it accepts writes and its replicas are in sync. The image is pulled on all machines first, to
+    /// keep pulls out of failover times.
     pub fn start(rig: &mut Rig) -> anyhow::Result<Self> {
         let image = image::build(&rig.cluster.layout().cache())?;
         rig.cluster.registry().context("the rig has no registry")?.push(&image)?;
@@ -111,35 +105,30 @@ impl Database {
         Ok(database)
     }
 
-    /// Waits until some transactions that are sent from now on are acknowledged, and says by which machine.
-    ///
-    /// # Errors
-    /// They are not within [`crate::scenario::PATIENCE`].
+    /// Waits until new transactions are acknowledged, and returns the machine that serves them.
     pub fn serving(&self, rig: &mut Rig) -> anyhow::Result<u16> {
         let since = Instant::now();
         rig.until("transactions to be acknowledged", |_| {
             let told = self.writer.acknowledged_since(since);
-            ensure!(told.len() >= WRITES, "the machines say {:?}", self.writer.complaints());
+            ensure!(
+                told.len() >= WRITES,
+                "too few acknowledged writes; connection errors: {:?}",
+                self.writer.complaints()
+            );
             Ok(told.last().map(|it| it.machine))
         })
     }
 
-    /// Waits until it is written to and all copies are in sync, and [verifies](Self::verify). Says which machine has it.
-    ///
-    /// # Errors
-    /// Any of that does not hold.
+    /// Waits until the database accepts writes and all replicas are in sync, [verifies](Self::verify) it, and returns its machine.
     pub fn settle(&self, rig: &mut Rig) -> anyhow::Result<u16> {
         rig.wait_for_copies(CLAIM)?;
         self.verify(rig)
     }
 
-    /// That the database which serves has every row that any machine has ever acknowledged. Says which machine it is on.
-    ///
-    /// # Errors
-    /// None serves, or rows are missing.
+    /// Checks that the serving database has every row that any machine has acknowledged, and returns its machine.
     pub fn verify(&self, rig: &mut Rig) -> anyhow::Result<u16> {
         let machine = self.serving(rig)?;
-        // What is acknowledged after this may be missing from the answer.
+        // Rows acknowledged after this point may be missing from the query result.
         let acknowledged = self.writer.acknowledged();
         let way = self.writer.way_to(machine);
         let rows = rig.until("the rows", |_| {
@@ -158,13 +147,13 @@ impl Database {
         Ok(machine)
     }
 
-    /// How many transactions were acknowledged that were sent after this moment.
+    /// Counts the acknowledged transactions that were sent after `since`.
     #[must_use]
     pub fn acknowledged_since(&self, since: Instant) -> usize {
         self.writer.acknowledged_since(since).len()
     }
 
-    /// Gives up the connection to a machine that has lost its memory: nobody will say that it has ended.
+    /// Closes the connection to a machine that lost power, because no TCP reset will arrive.
     pub fn hang_up(&self, machine: u16) {
         self.writer.hang_up(machine);
     }

@@ -1,8 +1,7 @@
-//! Clients that read and write registers through the API all the time, and keep the history that [`crate::linearizability`] checks.
+//! API load generator that records the history for [`crate::linearizability`].
 //!
-//! A register is a ConfigMap with one value. Each client has a thread and a connection of its own to one machine; when that
-//! machine is off or silent the client asks it again and again, as a stubborn program would. What a client knows goes into the
-//! history: an answer, or that a write may or may not have happened.
+//! Each register is a ConfigMap with one value. Each client has its own thread and connection to one machine, and keeps retrying while that
+//! machine is down. The history records each response, or that a write's outcome is unknown.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,30 +19,26 @@ mod session;
 
 use session::{Failure, Session};
 
-/// What an operation may take. A leader's loss takes an emulated cluster ten seconds and more; who waits that long has not
-/// lost the answer yet.
+/// Request timeout. Leader failover can take more than ten seconds under emulation.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-/// Between two attempts at a machine that does not answer.
+/// Retry interval for an unresponsive machine.
 const PAUSE: Duration = Duration::from_millis(100);
 
 const COLLECTION: &str = "/api/v1/namespaces/default/configmaps";
 
-/// How many clients do what.
+/// The numbers of clients and registers.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadProfile {
     /// Writers at each machine.
     pub writers: usize,
     /// Readers at each machine.
     pub readers: usize,
-    /// Registers, which all clients use alike.
+    /// The number of registers, shared by all clients.
     pub registers: usize,
 }
 
-/// Writes through one machine after the other, reads each time at once through all others, and fails if one of them is behind.
-/// Whoever does not answer is asked again: it may lead no more, or may be off.
-///
-/// # Errors
-/// A machine answers with an old value, or nobody answers within `limit` for one round.
+/// Checks read-after-write consistency: writes through each machine in turn and immediately reads through the others. Unanswered requests
+/// are retried for up to `limit` per round.
 pub fn read_what_was_written(
     cluster: &mut Cluster,
     machines: &[u16],
@@ -60,7 +55,7 @@ pub fn read_what_was_written(
     let Some((_, first)) = sessions.first_mut() else { return Ok(()) };
     patiently(limit, || {
         let answer = first.request("POST", COLLECTION, &object(register, 0));
-        // An earlier attempt may have made it.
+        // An earlier attempt may have created the object.
         answer.ok().filter(|answer| answer.status == 201 || answer.status == 409)
     })?;
     for round in 1..=rounds {
@@ -107,7 +102,7 @@ fn patiently<T>(limit: Duration, mut ask: impl FnMut() -> Option<T>) -> anyhow::
     }
 }
 
-/// Clients at work. Dropping them stops them.
+/// Running clients, which stop on drop.
 #[derive(Debug)]
 pub struct Clients {
     shared: Arc<Shared>,
@@ -125,10 +120,7 @@ struct Shared {
 }
 
 impl Clients {
-    /// Makes the registers and starts clients at each of `machines`.
-    ///
-    /// # Errors
-    /// The registers cannot be made.
+    /// Creates the registers and starts clients at each of `machines`.
     pub fn start(
         cluster: &mut Cluster,
         machines: &[u16],
@@ -136,7 +128,7 @@ impl Clients {
     ) -> anyhow::Result<Self> {
         let mut session = Session::new(cluster.api()?, ANSWER_LIMIT);
         for register in 0..load.registers {
-            // One of an earlier scenario would hold its last value, and a history begins with 0.
+            // Reset any register of an earlier scenario, because a history starts at 0.
             let path = format!("{COLLECTION}/{}", name(register));
             session.request("DELETE", &path, &Value::Null).map_err(Failure::into_error)?;
             let answer = session.request("POST", COLLECTION, &object(register, 0));
@@ -174,10 +166,7 @@ impl Clients {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits for `count` more acknowledged writes.
-    ///
-    /// # Errors
-    /// They do not come within `limit`.
+    /// Waits up to `limit` for `count` more acknowledged writes.
     pub fn wait_for_writes(&self, count: u64, limit: Duration) -> anyhow::Result<()> {
         let (wanted, deadline) = (self.acknowledged() + count, Instant::now() + limit);
         while self.acknowledged() < wanted {
@@ -190,10 +179,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Stops the clients and returns what they did.
-    ///
-    /// # Errors
-    /// A client has panicked.
+    /// Stops the clients and returns their history.
     pub fn stop(mut self) -> anyhow::Result<Vec<Operation>> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -248,7 +234,7 @@ impl Client {
         }
     }
 
-    /// The write, and whether it is known to have happened; `None` if it is known not to have.
+    /// Writes a register. Returns the action and whether it was acknowledged, or `None` if it certainly had no effect.
     fn write(&mut self, register: usize) -> Option<(Action, bool)> {
         let value = self.shared.value.fetch_add(1, Ordering::Relaxed) + 1;
         let path = format!("{COLLECTION}/{}", name(register));
@@ -256,7 +242,7 @@ impl Client {
         let action = Action::Write(value);
         match answer {
             Ok(answer) if (200..300).contains(&answer.status) => Some((action, true)),
-            // The request was refused before anything was done.
+            // The request was rejected without effect.
             Ok(answer) if (400..500).contains(&answer.status) && answer.status != 408 => None,
             Ok(_) | Err(Failure::Unknown(_)) => Some((action, false)),
             Err(Failure::NotSent(_)) => None,

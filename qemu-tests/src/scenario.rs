@@ -1,8 +1,7 @@
-//! Scenarios that share one cluster: booting emulated machines is what takes the time.
+//! End-to-end test harness. Scenarios share one cluster, because booting emulated machines is slow.
 //!
-//! A test file boots a [`Rig`], or thaws one if booting is not what it is about, and hands it a list of scenarios, which run in
-//! order; each is a function whose name is its claim.
-//! What a scenario leaves behind, the next one finds.
+//! A test boots a [`Rig`], or restores one from a snapshot, and runs a list of scenarios in order. Each scenario sees the state that the
+//! previous one left.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
@@ -35,19 +34,19 @@ pub use snapshot::frozen;
 /// How long a machine may take to become Ready on a busy host.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(300);
 
-/// And how much longer for each, as they share the host.
+/// Additional boot time per machine, because machines share the host.
 pub const BOOT_LIMIT_EACH: Duration = Duration::from_secs(60);
 
-/// How long anything that a scenario waits for may take on a busy host.
+/// Timeout for any condition that a scenario waits for on a busy host.
 pub const PATIENCE: Duration = Duration::from_secs(300);
 
-/// The same, for kubectl's commands that wait.
+/// The timeout flag for kubectl commands that wait.
 pub const POD_LIMIT: &str = "--timeout=300s";
 
 /// Several clusters and the simulator share the host's CPUs and disk in CI, so heartbeats need more slack than the default timings give.
 const NATIVE_TIMINGS_FACTOR: u32 = 3;
 
-/// A pod with a shell in the image `busybox` that stays until it is deleted; `kubectl exec` runs what a scenario needs.
+/// A long-running busybox pod in which scenarios run commands.
 pub const CLIENT: &str = "
 apiVersion: v1
 kind: Pod
@@ -58,7 +57,7 @@ spec:
   - {name: shell, image: busybox, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}
 ";
 
-/// Takes every block of the file system of `/fill`, large pieces first, and prints what `df -P` says of it.
+/// Script that fills the file system at `/fill` and prints its `df -P` line.
 pub const FILL: &str = "
 n=0
 for size in 1073741824 67108864 1048576 65536 4096; do
@@ -68,38 +67,29 @@ done
 df -P /fill | tail -n 1
 ";
 
-/// One claim: its name, and what shows it.
+/// A named test step.
 pub type Scenario = (&'static str, fn(&mut Rig) -> anyhow::Result<()>);
 
 /// A booted cluster and a stock kubectl that reaches it.
 pub struct Rig {
-    /// The machines.
     pub cluster: Cluster,
     /// kubectl with the administrator's kubeconfig.
     pub kubectl: Tool,
 }
 
-/// The project's folder.
+/// Returns the repository root.
 pub fn project() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The folder of the image under test, which `make vm` names.
-///
-/// # Errors
-///
-/// `PODIUM_IMAGE` is not set.
+/// Returns the directory of the image under test, from `PODIUM_IMAGE`.
 pub fn image() -> anyhow::Result<PathBuf> {
     std::env::var_os("PODIUM_IMAGE")
         .map(PathBuf::from)
-        .context("PODIUM_IMAGE names the image's folder (make vm sets it)")
+        .context("PODIUM_IMAGE must be set to the image directory (make vm sets it)")
 }
 
-/// Options of a cluster called `name` on blank disks, whatever an earlier run has left under that name.
-///
-/// # Errors
-///
-/// The name is not one for a cluster, or no image is named.
+/// Returns options for a new cluster `name`, after deleting any earlier cluster of that name.
 pub fn blank(name: &str) -> anyhow::Result<ClusterOptions> {
     let layout = Layout::new(&project().join(".podium"), name)?;
     let _ = std::fs::remove_dir_all(layout.cluster());
@@ -127,11 +117,7 @@ pub fn native_options(name: &str, machines: u16) -> anyhow::Result<ClusterOption
     }
 }
 
-/// Waits until the first machine's console shows `text`, and gives the line that does.
-///
-/// # Errors
-///
-/// The machine switches itself off, or [`PATIENCE`] has passed; the console is in the error.
+/// Waits for a line with `text` on the first machine's console and returns it. Fails if the machine powers off.
 pub fn wait_console(cluster: &mut Cluster, text: &str) -> anyhow::Result<String> {
     let started = Instant::now();
     let mut console = Console::open(&cluster.machine(0).console());
@@ -146,11 +132,7 @@ pub fn wait_console(cluster: &mut Cluster, text: &str) -> anyhow::Result<String>
     }
 }
 
-/// What a web server answers, head and all.
-///
-/// # Errors
-///
-/// Nobody does, within [`PATIENCE`].
+/// Sends an HTTP GET request and returns the raw response, including headers.
 pub fn http_get(server: SocketAddr, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(server)?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -161,11 +143,7 @@ pub fn http_get(server: SocketAddr, path: &str) -> anyhow::Result<String> {
 }
 
 impl Rig {
-    /// Boots a cluster and waits until it is Ready.
-    ///
-    /// # Errors
-    ///
-    /// The cluster cannot be made, or is not Ready within [`BOOT_LIMIT`] and [`BOOT_LIMIT_EACH`] for each machine.
+    /// Boots a cluster and waits until it is Ready, for up to [`BOOT_LIMIT`] plus [`BOOT_LIMIT_EACH`] per machine.
     pub fn boot(options: &ClusterOptions) -> anyhow::Result<Self> {
         let mut rig = Self::prepare(options)?;
         let started = Instant::now();
@@ -175,42 +153,26 @@ impl Rig {
         Ok(rig)
     }
 
-    /// A cluster whose machines are off.
-    ///
-    /// # Errors
-    ///
-    /// The cluster cannot be made.
+    /// Creates a cluster without powering it on.
     pub fn prepare(options: &ClusterOptions) -> anyhow::Result<Self> {
         Self::of(Cluster::prepare(options)?)
     }
 
-    /// A cluster and a kubectl, which has no kubeconfig before [`Self::wait_ready`].
-    ///
-    /// # Errors
-    ///
-    /// There is no kubectl and none can be downloaded.
+    /// Wraps a cluster. Its kubectl has no kubeconfig until [`Self::wait_ready`].
     pub fn of(cluster: Cluster) -> anyhow::Result<Self> {
         println!("seed {}", cluster.seed());
         let kubectl = Tool::kubectl(&cluster.layout().cache(), 37, &cluster.layout().kubeconfig())?;
         Ok(Self { cluster, kubectl })
     }
 
-    /// Waits until all machines that are on are Ready, and points [`Self::kubectl`] to them.
-    ///
-    /// # Errors
-    ///
-    /// They are not within [`BOOT_LIMIT`] and [`BOOT_LIMIT_EACH`] for each.
+    /// Waits until all running machines are Ready, and writes the kubeconfig for [`Self::kubectl`].
     pub fn wait_ready(&mut self) -> anyhow::Result<()> {
         let machines = u32::try_from(self.cluster.on().len()).unwrap_or(u32::MAX);
         self.cluster.wait_ready(BOOT_LIMIT + BOOT_LIMIT_EACH * machines, |_| {})?;
         self.cluster.write_kubeconfig().map(|_| ())
     }
 
-    /// Runs scenarios in order and says how long each took.
-    ///
-    /// # Errors
-    ///
-    /// The first scenario that fails, with the machines' consoles.
+    /// Runs scenarios in order and prints their durations. Stops at the first failure, whose error includes the consoles.
     pub fn run(&mut self, scenarios: &[Scenario]) -> anyhow::Result<()> {
         for (name, scenario) in scenarios {
             let started = Instant::now();
@@ -220,12 +182,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Runs the scenarios of several subjects, or those whose names have one of the comma-separated texts of `PODIUM_SCENARIOS`. They do
-    /// not rest on each other, so one that fails keeps no other from being tried.
-    ///
-    /// # Errors
-    ///
-    /// Those that failed; why is printed, with the machines' consoles.
+    /// Runs independent scenarios and continues after failures. `PODIUM_SCENARIOS` selects them by comma-separated substrings of their
+    /// names.
     pub fn run_chosen(&mut self, subjects: &[&[Scenario]]) -> anyhow::Result<()> {
         let wanted = std::env::var("PODIUM_SCENARIOS").unwrap_or_default();
         let is_chosen = |name: &str| wanted.split(',').any(|text| name.contains(text));
@@ -242,49 +200,29 @@ impl Rig {
         Ok(())
     }
 
-    /// Applies a manifest.
-    ///
-    /// # Errors
-    ///
-    /// kubectl's own words.
+    /// Applies a manifest with kubectl.
     pub fn apply(&self, manifest: &str) -> anyhow::Result<String> {
         self.kubectl.feed(&["apply", "-f", "-"], manifest)
     }
 
-    /// Gives the cluster IPv6, as the example does.
-    ///
-    /// # Errors
-    ///
-    /// kubectl's own words.
+    /// Enables dual-stack networking by applying the IPv6 example.
     pub fn add_ipv6(&self) -> anyhow::Result<()> {
         self.apply(&std::fs::read_to_string(project().join("examples/ipv6.yaml"))?).map(drop)
     }
 
-    /// Where the host reaches a port of one machine.
-    ///
-    /// # Errors
-    ///
-    /// The switch cannot listen.
+    /// Forwards a host port to a port of one machine, and returns the host address.
     pub fn way_to(&self, machine: u16, port: u16) -> anyhow::Result<SocketAddr> {
         let inside = SocketAddrV4::new(self.cluster.address(machine), port);
         Ok(self.cluster.switch().forward(0, inside)?)
     }
 
-    /// Runs a command in the pod of [`CLIENT`] and gives its standard output.
-    ///
-    /// # Errors
-    ///
-    /// The command, or kubectl, failed.
+    /// Runs a command in the [`CLIENT`] pod and returns its stdout.
     pub fn exec(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.kubectl.run(&[&["exec", "client", "--"], arguments].concat())
     }
 
-    /// Looks again and again until `look` finds what it looks for. An error of one look is not the end: a machine may be
-    /// on its way down or up.
-    ///
-    /// # Errors
-    ///
-    /// [`PATIENCE`] has passed; says what was waited for and the last look's error.
+    /// Polls `look` until it returns a value or [`PATIENCE`] expires. Errors are retried, because a machine may be restarting; the last one
+    /// is reported on timeout.
     pub fn until<T>(
         &mut self,
         what: &str,
@@ -299,7 +237,7 @@ impl Rig {
                 Ok(None) => last = None,
                 Err(error) => last = Some(error),
             }
-            // Looking takes the processors of those who are waited for: the dearer it is, the rarer.
+            // Polling takes CPU time from the cluster, so expensive polls are less frequent.
             let pause = 2 * looked.elapsed();
             std::thread::sleep(pause.clamp(Duration::from_millis(200), Duration::from_secs(1)));
         }

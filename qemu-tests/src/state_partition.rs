@@ -1,4 +1,4 @@
-//! A machine's STATE while the machine is off, by way of e2fsprogs. Nothing is mounted, so nobody has to be root.
+//! Offline access to a machine's STATE partition through e2fsprogs. Nothing is mounted, so root is not needed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,9 +7,9 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::debian::run;
 use podium_local_cluster::disk::{copy_part, partition};
 
-/// Behind the one from which the machine boots.
+/// STATE's partition number, after the boot partition.
 const NUMBER: u64 = 2;
-/// Where Debian has them, which is not where everybody looks.
+/// Search path for e2fsprogs, because a user's PATH may lack the sbin directories.
 const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
 /// A copy of the partition.
@@ -19,20 +19,14 @@ pub struct StatePartition {
 }
 
 impl StatePartition {
-    /// Copies the partition of `disk`, the journal played back, as a machine does it when it starts.
-    ///
-    /// # Errors
-    /// It cannot be copied, or the journal not be played back.
+    /// Copies STATE from `disk` and replays its journal, as a mount would.
     pub fn copy(disk: &Path, file: PathBuf) -> anyhow::Result<Self> {
         copy_part(disk, partition(disk, NUMBER)?, &file)?;
         run(program("e2fsck", &["-p", "-E", "journal_only"], &file))?;
         Ok(Self { file })
     }
 
-    /// Looks at every structure of the file system.
-    ///
-    /// # Errors
-    /// One is wrong: e2fsck's words are in the error.
+    /// Runs a full e2fsck. The error includes its output.
     pub fn check(&self) -> anyhow::Result<()> {
         let output = program("e2fsck", &["-f", "-n"], &self.file).output()?;
         let said = String::from_utf8_lossy(&output.stdout);
@@ -40,10 +34,7 @@ impl StatePartition {
         Ok(())
     }
 
-    /// Copies a folder, named from STATE's root on, into another one.
-    ///
-    /// # Errors
-    /// There is no such folder.
+    /// Extracts a directory, given relative to STATE's root, into `into`.
     pub fn extract(&self, folder: &str, into: &Path) -> anyhow::Result<PathBuf> {
         let request = format!("rdump {folder} {}", into.display());
         run(program("debugfs", &["-R", &request], &self.file))?;
@@ -53,18 +44,15 @@ impl StatePartition {
     }
 }
 
-/// Fills STATE with a file that belongs to nobody's pod, so that nobody makes room by himself. What is reserved for the machine's own
-/// programs stays free.
-///
-/// # Errors
-/// The machine was not shut down in order, or its disk cannot be written.
+/// Fills STATE with a file that no pod owns, so that eviction cannot free it. Reserved blocks stay free. The machine must have shut down
+/// cleanly.
 pub fn fill(disk: &Path) -> anyhow::Result<()> {
     let device =
         PathBuf::from(format!("{}?offset={}", disk.display(), partition(disk, NUMBER)?.start));
     let said = String::from_utf8(run(program("dumpe2fs", &["-h"], &device))?)?;
     let number = |name: &str| -> anyhow::Result<u64> {
         let line = said.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        Ok(line.with_context(|| format!("dumpe2fs does not say {name}"))?.trim().parse()?)
+        Ok(line.with_context(|| format!("the output of dumpe2fs has no {name}"))?.trim().parse()?)
     };
     ensure!(!said.contains("needs_recovery"), "STATE was not unmounted");
     let blocks = number("Free blocks")?.saturating_sub(number("Reserved block count")?);
@@ -108,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_state_is_read_and_damage_is_seen() {
+    fn state_copy_extracts_files_and_detects_corruption() {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = disk(folder.path());
         let state = StatePartition::copy(&disk, folder.path().join("state")).expect("copied");
@@ -122,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_state_has_only_its_reserve() {
+    fn fill_leaves_only_reserved_blocks() {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = disk(folder.path());
         fill(&disk).expect("filled");

@@ -1,5 +1,4 @@
-//! Stories: claims that take too long for the gate, each with machines of its own. A campaign's program tells those that its
-//! arguments name, or all.
+//! Runner for long end-to-end tests, each of which boots its own cluster.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +6,11 @@ use anyhow::ensure;
 
 use crate::scenario::Rig;
 
-/// A name, and what boots the machines, shows the claim and prints its figures.
+/// A named test that boots its own cluster and prints its measurements.
 pub type ExtendedScenario = (&'static str, fn() -> anyhow::Result<()>);
 
-/// Runs the tests whose names contain one of `wanted`, or all if it is empty. A failure does not stop the remaining tests.
-///
-/// # Errors
-/// An argument names none, or some have failed; why is printed.
+/// Runs the tests whose names contain one of `wanted`, or all if it is empty. A failure does not stop the remaining tests. A filter without
+/// a match is an error.
 pub fn run(wanted: &[String], subjects: &[&[ExtendedScenario]]) -> anyhow::Result<()> {
     let stories = subjects.concat();
     let names: Vec<&str> = stories.iter().map(|(name, _)| *name).collect();
@@ -35,12 +32,12 @@ pub fn run(wanted: &[String], subjects: &[&[ExtendedScenario]]) -> anyhow::Resul
     Ok(())
 }
 
-/// Prints how long something has taken since then: on the rig, whose timers are slower, and at real timings.
+/// Prints the time elapsed since `since`, as measured and divided by `timings.factor`.
 pub fn print_time(rig: &Rig, what: &str, since: Instant) {
     print_span(rig, what, since.elapsed());
 }
 
-/// The same for something that has taken so long.
+/// Prints a duration, as measured and divided by `timings.factor`.
 pub fn print_span(rig: &Rig, what: &str, time: Duration) {
     let seconds = time.as_secs_f64();
     let config = std::fs::read_to_string(rig.cluster.layout().machine_config()).unwrap_or_default();

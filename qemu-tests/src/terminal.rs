@@ -1,4 +1,4 @@
-//! A program on a terminal, driven as a person does: type, read, wait.
+//! Drives a process through a pseudo-terminal, for tests of interactive commands.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// A running program and the terminal that it is on.
+/// A running process and its pseudo-terminal.
 #[derive(Debug)]
 pub struct Terminal {
     keyboard: File,
@@ -20,10 +20,7 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Starts `command` on a terminal of this size.
-    ///
-    /// # Errors
-    /// There is no terminal, or the program cannot be started.
+    /// Starts `command` on a pseudo-terminal of this size.
     pub fn start(mut command: Command, rows: u16, columns: u16) -> anyhow::Result<Self> {
         let keyboard = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
         grantpt(&keyboard)?;
@@ -37,18 +34,12 @@ impl Terminal {
         Ok(Self { keyboard: keyboard.into(), screen: String::new(), program })
     }
 
-    /// Types `text`.
-    ///
-    /// # Errors
-    /// The terminal is gone.
+    /// Sends `text` as keyboard input.
     pub fn type_text(&mut self, text: &str) -> anyhow::Result<()> {
         Ok(self.keyboard.write_all(text.as_bytes())?)
     }
 
-    /// Reads until the program has shown `text`, and gives what it has shown since the last time up to there.
-    ///
-    /// # Errors
-    /// It ended, or `limit` passed, before; what it has shown is in the error.
+    /// Reads output up to `text` and returns what is new since the last call. Fails if the process exits or `limit` expires.
     pub fn read_until(&mut self, text: &str, limit: Duration) -> anyhow::Result<String> {
         let deadline = Instant::now() + limit;
         loop {
@@ -62,7 +53,7 @@ impl Terminal {
                 bail!("waited {limit:?} for {text:?} and got {:?}", self.screen);
             }
             let mut bytes = [0; 4096];
-            // Reading from a terminal that nobody has open is an error on Linux.
+            // On Linux, reading a pseudo-terminal fails once its other side is closed.
             let read = self.keyboard.read(&mut bytes).with_context(|| {
                 format!("the program has ended; waited for {text:?}, got {:?}", self.screen)
             })?;
@@ -70,12 +61,11 @@ impl Terminal {
         }
     }
 
-    /// Waits for the program's end.
-    ///
-    /// # Errors
-    /// It still runs at `limit`.
+    /// Waits up to `limit` for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
-        self.program.wait_for(limit)?.with_context(|| format!("it still runs after {limit:?}"))
+        self.program
+            .wait_for(limit)?
+            .with_context(|| format!("the process is still running after {limit:?}"))
     }
 }
 
@@ -84,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_finds_a_terminal_of_the_given_size_and_reads_what_is_typed() {
+    fn terminal_has_requested_size_and_delivers_input() {
         let mut command = Command::new("sh");
         command.args(["-c", "stty size; read word; echo \"<$word>\"; exit 7"]);
         let mut terminal = Terminal::start(command, 33, 77).expect("start");

@@ -1,7 +1,7 @@
-//! Other versions of the image under test, made from it in a second, and how machines get them.
+//! OS versions derived from the image under test, for upgrade tests.
 //!
-//! A machine that is on gets one through its API, which checks it ([`NextVersion`]). One that is off finds it in its other slot when it is
-//! switched on (`Vm::put`), put there as its node would have done it, but behind all checks.
+//! A running machine receives one through the API, which validates it ([`NextVersion`]). `Vm::put` writes one to a powered-off machine's
+//! inactive slot without validation.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,24 +17,20 @@ use serde_json::{Value, json};
 use crate::scenario::Rig;
 
 const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
-/// Where the API has the machines.
+/// API path of the Machine collection.
 pub const MACHINES: &str = "/apis/podium.dev/v1/machines";
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 
-/// An image that others are made from.
+/// The base image from which versions are derived.
 #[derive(Clone, Debug)]
 pub struct BaseImage {
-    /// What it calls itself.
     pub version: OsVersion,
     uki: Vec<u8>,
     stub: Vec<u8>,
 }
 
 impl BaseImage {
-    /// Reads it.
-    ///
-    /// # Errors
-    /// It cannot be read, or systemd's stub is not installed.
+    /// Reads the image. Requires systemd's EFI stub on the host.
     pub fn read(image: &OsImage) -> anyhow::Result<Self> {
         let uki = std::fs::read(image.uki())?;
         let stub = std::fs::read(STUB).context(STUB)?;
@@ -53,62 +49,43 @@ impl BaseImage {
         OsVersion { minor: self.version.minor + steps, ..self.version }
     }
 
-    /// The root file system that it has.
-    ///
-    /// # Errors
-    /// It is damaged.
+    /// Returns the image's root file system.
     pub fn root(&self) -> anyhow::Result<Tree> {
         derive::root(&self.uki)
     }
 
-    /// The next version, with a change besides.
-    ///
-    /// # Errors
-    /// The image is damaged.
+    /// Builds the next version with an additional change.
     pub fn derive(&self, change: Change) -> anyhow::Result<Vec<u8>> {
         self.derive_as(&Change { version: self.next(), ..change })
     }
 
-    /// The version that the change names.
-    ///
-    /// # Errors
-    /// The image is damaged.
+    /// Builds the version that `change` specifies.
     pub fn derive_as(&self, change: &Change) -> anyhow::Result<Vec<u8>> {
         derive::derive(&self.uki, &self.stub, change)
     }
 }
 
-/// A version that the machines do not have yet: the one under test with another number.
+/// An upgrade target: the image under test with a higher version number.
 #[derive(Clone, Debug)]
 pub struct NextVersion {
-    /// What it calls itself.
     pub version: String,
     digest: String,
     image: Vec<u8>,
 }
 
 impl NextVersion {
-    /// The one after that of an image.
-    ///
-    /// # Errors
-    /// As of [`BaseImage::read`].
+    /// Builds the version that follows `image`.
     pub fn after(image: &OsImage) -> anyhow::Result<Self> {
         Self::changed(image, Change::default())
     }
 
-    /// The same, with a change besides.
-    ///
-    /// # Errors
-    /// As of [`BaseImage::read`].
+    /// Builds the version that follows `image`, with an additional change.
     pub fn changed(image: &OsImage, change: Change) -> anyhow::Result<Self> {
         let original = BaseImage::read(image)?;
         Ok(Self::of(original.next(), original.derive(change)?))
     }
 
-    /// The one after the next.
-    ///
-    /// # Errors
-    /// As of [`BaseImage::read`].
+    /// Builds the second version after `image`.
     pub fn second_after(image: &OsImage) -> anyhow::Result<Self> {
         let original = BaseImage::read(image)?;
         let change = Change { version: original.later(2), ..Change::default() };
@@ -121,10 +98,7 @@ impl NextVersion {
         Self { version: version.to_string(), digest: format!("sha256:{digits}"), image }
     }
 
-    /// Gives it to a machine, which checks it and hands it on to the others.
-    ///
-    /// # Errors
-    /// The machine refuses it, or does not answer.
+    /// Uploads the image to one machine, which validates it and shares it with the others.
     pub fn hand_over(&self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
         let mut session = rig.cluster.api()?.session()?;
         let head = format!(
@@ -143,10 +117,7 @@ impl NextVersion {
         answer.json().map(drop)
     }
 
-    /// Asks for it on all machines.
-    ///
-    /// # Errors
-    /// kubectl's own words.
+    /// Requests a cluster upgrade to this version.
     pub fn ask(&self, rig: &Rig) -> anyhow::Result<()> {
         let upgrade = json!({
             "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"},
@@ -157,10 +128,7 @@ impl NextVersion {
 }
 
 impl Rig {
-    /// Waits until all machines run this version and have blessed it.
-    ///
-    /// # Errors
-    /// [`crate::scenario::PATIENCE`] has passed.
+    /// Waits until all machines run this version and have marked its boot as good.
     pub fn wait_blessed(&mut self, version: &str) -> anyhow::Result<()> {
         self.until(&format!("{version} to be blessed"), |rig| {
             let machines = rig.list(MACHINES)?;
@@ -169,11 +137,7 @@ impl Rig {
         })
     }
 
-    /// Follows the cluster's upgrade to its end, good or bad, and gives its status. `at_step` is called once for each thing that it says it
-    /// waits for.
-    ///
-    /// # Errors
-    /// `limit` has passed, or `at_step` has failed.
+    /// Waits up to `limit` for the upgrade to succeed or fail, and returns its status. Calls `at_step` once for each reported step.
     pub fn follow_upgrade(
         &mut self,
         limit: Duration,
@@ -181,7 +145,7 @@ impl Rig {
     ) -> anyhow::Result<Value> {
         let (started, mut steps) = (Instant::now(), BTreeSet::new());
         loop {
-            // Whom we ask may be on its way down.
+            // The API server may be shutting down.
             let upgrades = self.list(UPGRADES).unwrap_or_default();
             let status = upgrades.first().map(|it| it["status"].clone()).unwrap_or_default();
             let list = |name: &str| status[name].as_array().into_iter().flatten();
@@ -201,7 +165,7 @@ impl Rig {
     }
 }
 
-/// The version that a machine runs and has blessed.
+/// Returns a machine's running version if its boot is marked good.
 #[must_use]
 pub fn blessed(machine: &Value) -> Option<&str> {
     let slot = machine.pointer("/status/os/running")?;

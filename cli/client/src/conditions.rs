@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Whether a Node, or whatever else has conditions, is Ready.
+/// Returns whether the object has the condition `Ready=True`.
 #[must_use]
 pub fn is_ready(object: &Value) -> bool {
     let conditions = object.pointer("/status/conditions").and_then(Value::as_array);

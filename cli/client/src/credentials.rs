@@ -1,7 +1,7 @@
-//! What a person keeps of a cluster: its token and the administrator's key.
+//! Cluster credentials on the administrator's host: the cluster token and the admin key.
 //!
-//! The token goes into the machine config; of the administrator's key only the public half does. Nothing here is ever made
-//! by a machine of the cluster, and nothing of it can be got back from one.
+//! The machine config contains the token and only the public half of the admin key. Machines never generate these credentials and offer no
+//! way to recover them.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,13 +15,13 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-/// Twice the 128 bits that the machine config asks for.
+/// Twice the 128 bits that the machine config requires.
 const TOKEN_BYTES: usize = 32;
 
 /// The files of [`Credentials`].
 pub const FILES: [&str; 3] = ["token", "admin.crt", "admin.key"];
 
-/// A cluster's secrets, as files of one folder: `token`, `admin.key` and `admin.crt`, readable by their owner alone.
+/// A cluster's credentials, stored in one directory as `token`, `admin.key` and `admin.crt` with mode 0600.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     folder: PathBuf,
@@ -29,10 +29,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Makes new secrets in `folder`.
-    ///
-    /// # Errors
-    /// The folder holds a cluster's secrets already (they are never overwritten), or cannot be written.
+    /// Generates credentials in `folder`. Fails instead of overwriting existing ones.
     pub fn create(folder: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
         let credentials = Self { folder: folder.to_owned(), token: random_bytes()? };
@@ -42,22 +39,19 @@ impl Credentials {
                 credentials.key_file().display()
             );
         }
-        let key = KeyPair::generate().context("make the administrator's key")?;
-        let certificate = self_signed(&key).context("make the administrator's certificate")?;
+        let key = KeyPair::generate().context("generate the admin key")?;
+        let certificate = self_signed(&key).context("generate the admin certificate")?;
         secret_file(
             &credentials.token_file(),
             URL_SAFE_NO_PAD.encode(&credentials.token).as_bytes(),
         )?;
         secret_file(&credentials.certificate_file(), certificate.as_bytes())?;
-        // Last: the key's file says that the others are whole.
+        // Written last, because the key file marks the credentials as complete.
         secret_file(&credentials.key_file(), key.serialize_pem().as_bytes())?;
         Ok(credentials)
     }
 
-    /// The secrets in `folder`.
-    ///
-    /// # Errors
-    /// They are not all there.
+    /// Loads the credentials in `folder`. Fails if a file is missing.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         let mut credentials = Self { folder: folder.to_owned(), token: Vec::new() };
         let path = credentials.token_file();
@@ -70,16 +64,12 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Opens the secrets in `folder`, or makes them.
-    ///
-    /// # Errors
-    /// See [`Self::open`] and [`Self::create`].
+    /// Loads the credentials in `folder`, or generates them if there are none.
     pub fn open_or_create(folder: &Path) -> anyhow::Result<Self> {
         let exists = Self { folder: folder.to_owned(), token: Vec::new() }.key_file().exists();
         if exists { Self::open(folder) } else { Self::create(folder) }
     }
 
-    /// The token's bytes.
     #[must_use]
     pub fn token(&self) -> &[u8] {
         &self.token
@@ -93,23 +83,18 @@ impl Credentials {
         read(&self.key_file())
     }
 
-    /// PEM of the administrator's certificate, signed by the key itself.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Returns the self-signed admin certificate in PEM.
     pub fn certificate_pem(&self) -> anyhow::Result<String> {
         let key = KeyPair::from_pem(&self.key_pem()?).context("read the administrator's key")?;
         let (pem, public) = (read(&self.certificate_file())?, key.subject_public_key_info());
         let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
-        // It is of the key before if the replacement was broken off between the two files.
+        // The certificate belongs to the previous key if a rotation was interrupted between the two files.
         if der.windows(public.len()).any(|it| it == public) { Ok(pem) } else { self_signed(&key) }
     }
 
-    /// Makes this the administrator's key, also in the folder's configs for machines; gives the files. The one before it is
-    /// `admin.key.old`, for machines that go back to a version which knows only their config's.
-    ///
-    /// # Errors
-    /// A file cannot be written; the folder has a whole key all the same.
+    /// Replaces the admin key, including in the directory's machine configs, and returns the changed files. The previous key is kept as
+    /// `admin.key.old`, for machines that roll back to a version that only accepts the key in its config. The key file stays intact if a
+    /// write fails.
     pub fn replace_key(&self, new: &NewKey) -> anyhow::Result<Vec<PathBuf>> {
         let old = self.key_pem()?;
         let public = |pem: &str| {
@@ -134,10 +119,7 @@ impl Credentials {
         Ok(files.into_iter().map(|(path, _)| path).collect())
     }
 
-    /// The machine config that every machine of the cluster shares. `expect`: how many machines form it.
-    ///
-    /// # Errors
-    /// The key's file cannot be read.
+    /// Builds the machine config that all machines share. `expect` is the number of machines that bootstrap the cluster.
     pub fn machine_config(&self, name: &str, expect: u32) -> anyhow::Result<document::Document> {
         let key = KeyPair::from_pem(&self.key_pem()?).context("read the administrator's key")?;
         Ok(document::Document {
@@ -167,30 +149,24 @@ impl Credentials {
     }
 }
 
-/// A person's new key, and what asks a cluster for a certificate for it.
+/// A new user key and its certificate signing request (CSR).
 #[derive(Debug)]
 pub struct NewKey {
     /// The private key, in PEM.
     pub key_pem: String,
-    /// A PKCS#10 request (RFC 2986) in DER, signed with the key. Who it is for, the cluster says.
+    /// A PKCS#10 request (RFC 2986) in DER, signed with the key. The cluster sets the subject.
     pub request: Vec<u8>,
 }
 
 impl NewKey {
-    /// Makes one.
-    ///
-    /// # Errors
-    /// There are no random numbers.
+    /// Generates a key and its CSR.
     pub fn make() -> anyhow::Result<Self> {
-        let key = KeyPair::generate().context("make a key")?;
+        let key = KeyPair::generate().context("generate a key")?;
         let request = CertificateParams::default().serialize_request(&key)?;
         Ok(Self { key_pem: key.serialize_pem(), request: request.der().to_vec() })
     }
 
-    /// The certificate by which it is shown as an administrator's, in PEM.
-    ///
-    /// # Errors
-    /// There are no random numbers.
+    /// Returns a self-signed admin certificate for this key, in PEM.
     pub fn administrator_pem(&self) -> anyhow::Result<String> {
         self_signed(&KeyPair::from_pem(&self.key_pem)?)
     }
@@ -202,7 +178,7 @@ fn random_bytes() -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The certificate only carries the key through TLS: the cluster pins the key, so the dates bind nobody.
+/// The certificate only carries the key through TLS. The cluster pins the key and ignores the validity period.
 fn self_signed(key: &KeyPair) -> anyhow::Result<String> {
     let mut parameters = CertificateParams::new(Vec::new())?;
     let mut name = DistinguishedName::new();
@@ -235,7 +211,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn secrets_are_kept_and_never_overwritten() {
+    fn credentials_persist_and_are_never_overwritten() {
         let folder = tempfile::tempdir().expect("a folder");
         let made = Credentials::create(folder.path()).expect("create");
         let opened = Credentials::open(folder.path()).expect("open");
@@ -245,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn another_key_is_in_the_configs_and_has_a_certificate_wherever_that_is_broken_off() {
+    fn key_rotation_updates_configs_and_survives_interruption() {
         let folder = tempfile::tempdir().expect("a folder");
         let credentials = Credentials::create(folder.path()).expect("create");
         let config =
@@ -260,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn only_their_owner_reads_them() {
+    fn credential_files_are_owner_readable_only() {
         let folder = tempfile::tempdir().expect("a folder");
         Credentials::create(folder.path()).expect("create");
         for name in ["token", "admin.key", "admin.crt"] {
@@ -271,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_config_passes_its_own_check_and_holds_no_private_key() {
+    fn machine_config_is_valid_and_has_no_private_key() {
         let folder = tempfile::tempdir().expect("a folder");
         let credentials = Credentials::create(folder.path()).expect("create");
         let yaml =

@@ -1,48 +1,39 @@
-//! Exit codes: what a script can tell of a command without reading its words.
+//! Exit codes of the `podium` command.
 //!
-//! An error is code 1 unless something in its chain was made by [`ExitReason::because`]. The numbers are promised in docs/podium.md: they are
-//! only ever added to.
+//! An error maps to code 1 unless its chain contains an error from [`ExitReason::because`]. The codes are a documented interface: new ones
+//! may be added, existing ones never change.
 
 use std::fmt;
 
-/// For `--help` and the manual.
-pub const HELP: &str = "\
-Exit codes:
-  0  done
-  1  failed
-  2  the command line is wrong
-  3  no cluster is reached
-  4  not signed in, or not allowed
-  5  what was named is not there
-  6  the cluster has answered, and something is wrong with it
-  7  not done in time; it may still happen";
+/// The exit code table for `--help` and the man pages.
+pub const HELP: &str = "Exit codes:\n  0  success\n  1  general failure\n  2  invalid command line\n  3  no cluster is reachable\n  4  not authenticated or not authorized\n  5  object not found\n  6  the cluster is reachable but unhealthy\n  7  timed out; the operation may still complete";
 
-/// Why a command ends without success.
+/// The category of a command failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// For a reason that has no code of its own.
+    /// A failure without a more specific code.
     Failed = 1,
-    /// The command line is wrong; clap says the same.
+    /// The command line is invalid. clap uses the same code.
     Usage = 2,
-    /// No cluster is named, or it does not answer.
+    /// No cluster is selected, or the cluster does not respond.
     Unreachable = 3,
-    /// The cluster does not know who asks, or does not let them.
+    /// Authentication or authorization failed.
     Denied = 4,
-    /// What was named is not there.
+    /// The named object does not exist.
     NotFound = 5,
-    /// The command has worked, and what it looked at is not well.
+    /// The command succeeded and found a problem in the cluster.
     Trouble = 6,
-    /// What was waited for has not happened yet.
+    /// A wait timed out.
     Late = 7,
 }
 
 impl ExitReason {
-    /// An error with this code. Without words nothing is printed: the command has said it all.
+    /// Creates an error with this exit code. An empty message prints nothing, for commands that already reported the failure.
     pub fn because(self, words: impl Into<String>) -> anyhow::Error {
         anyhow::Error::new(Failure { exit: self, words: words.into() })
     }
 
-    /// The code of an error.
+    /// Returns the exit code for an error.
     pub fn of(error: &anyhow::Error) -> Self {
         let failure = error.chain().find_map(|cause| cause.downcast_ref::<Failure>());
         failure.map_or(Self::Failed, |failure| failure.exit)
@@ -68,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_code_is_found_under_any_context() {
+    fn exit_code_is_found_under_error_context() {
         let error = ExitReason::Denied.because("no").context("read n2").context("replace");
         assert_eq!(ExitReason::of(&error), ExitReason::Denied);
         assert_eq!(format!("{error:#}"), "replace: read n2: no");

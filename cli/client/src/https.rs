@@ -1,7 +1,6 @@
-//! A small HTTPS client on the calling thread: one request per connection, or a connection that is kept.
+//! Blocking HTTPS client, with one request per connection or a keep-alive session.
 //!
-//! It serves the rig (is the registry up?) and the command line (is the node ready?, what is the cluster's authority?). What
-//! users do with a cluster they do with kubectl.
+//! The CLI and local clusters use it for API requests, readiness checks and CA discovery.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -20,12 +19,12 @@ mod session;
 pub use ca_discovery::cluster_authority;
 pub use session::{AbortHandle, Events, Session};
 
-/// A machine under emulation that is busy booting answers in seconds.
+/// An emulated machine can take seconds to respond while it boots.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
-/// No answer that the rig asks for is larger.
+/// Size limit for a response.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 
-/// A server, and how to trust it.
+/// A server address and its TLS configuration.
 #[derive(Clone, Debug)]
 pub struct HttpsClient {
     address: SocketAddr,
@@ -33,7 +32,7 @@ pub struct HttpsClient {
     config: Arc<ClientConfig>,
 }
 
-/// What a server said.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
     /// The HTTP status code.
@@ -43,10 +42,7 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// The body of a successful answer, as JSON.
-    ///
-    /// # Errors
-    /// The status is not 2xx (the body, usually a Status, is in the error), or the body is no JSON.
+    /// Parses the body as JSON. A non-2xx status is an error that includes the body, which is usually a Status object.
     pub fn json(&self) -> anyhow::Result<Value> {
         let text = String::from_utf8_lossy(&self.body);
         ensure!((200..300).contains(&self.status), "HTTP {}: {}", self.status, text.trim());
@@ -55,19 +51,13 @@ impl HttpResponse {
 }
 
 impl HttpsClient {
-    /// A server at `address` whose certificate names `name` and is signed by `ca_pem`.
-    ///
-    /// # Errors
-    /// The PEM or the name is malformed.
+    /// Creates a client for the server at `address`, whose certificate must be valid for `name` and signed by `ca_pem`.
     pub fn new(address: SocketAddr, name: &str, ca_pem: &str) -> anyhow::Result<Self> {
         let config = builder()?.with_root_certificates(roots(ca_pem)?).with_no_client_auth();
         Self::with_config(address, name, config)
     }
 
-    /// The same, and the client shows a certificate.
-    ///
-    /// # Errors
-    /// The PEM or the name is malformed.
+    /// Creates a client that verifies the server and authenticates with a client certificate.
     pub fn with_client(
         address: SocketAddr,
         name: &str,
@@ -83,35 +73,29 @@ impl HttpsClient {
         Self::with_config(address, name, config)
     }
 
-    /// A server that is trusted, and told who asks, as `config` says.
-    ///
-    /// # Errors
-    /// The name is malformed.
+    /// Creates a client with a custom TLS configuration.
     pub fn with_config(
         address: SocketAddr,
         name: &str,
         config: ClientConfig,
     ) -> anyhow::Result<Self> {
-        let name = ServerName::try_from(name.to_owned()).context("the server's name")?;
+        let name = ServerName::try_from(name.to_owned()).context("invalid TLS server name")?;
         Ok(Self { address, name, config: Arc::new(config) })
     }
 
-    /// GETs `path`.
-    ///
-    /// # Errors
-    /// The server is not there, is not trusted, or does not speak HTTP/1.1.
+    /// Sends a GET request for `path`.
     pub fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         let (_, answer) = self.exchange(path)?;
         Ok(answer)
     }
 
-    /// GETs `path` and returns the certificate that the server showed as well.
+    /// Sends a GET request for `path`, and also returns the server's certificate.
     fn exchange(&self, path: &str) -> anyhow::Result<(CertificateDer<'static>, HttpResponse)> {
         self.exchange_in_time(path).map_err(|error| {
-            // What a socket's deadline is called by the kernel (socket(7), SO_RCVTIMEO) tells nobody anything.
+            // The kernel reports a socket timeout as EAGAIN (socket(7), SO_RCVTIMEO), which would confuse users.
             let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
             if kind == Some(std::io::ErrorKind::WouldBlock) {
-                anyhow::anyhow!("no answer within {ANSWER_DEADLINE:?}")
+                anyhow::anyhow!("no response within {ANSWER_DEADLINE:?}")
             } else {
                 error
             }
@@ -134,14 +118,17 @@ impl HttpsClient {
         )?;
         let mut bytes = Vec::new();
         match std::io::Read::by_ref(&mut stream).take(ANSWER_BYTES_MAX).read_to_end(&mut bytes) {
-            // A server that ends without TLS's close_notify has still said what it said; the length is checked below.
+            // A missing TLS close_notify is tolerated, because the body length is checked below.
             Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => {
                 return Err(error.into());
             }
             _ => {}
         }
-        let shown =
-            stream.conn.peer_certificates().and_then(<[_]>::first).context("no certificate")?;
+        let shown = stream
+            .conn
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .context("the server presented no certificate")?;
         Ok((shown.clone().into_owned(), parse(&bytes)?))
     }
 }
@@ -156,11 +143,11 @@ fn roots(ca_pem: &str) -> anyhow::Result<RootCertStore> {
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
         roots.add(certificate?)?;
     }
-    ensure!(!roots.is_empty(), "no certificate in the authority's PEM");
+    ensure!(!roots.is_empty(), "the CA bundle contains no certificate");
     Ok(roots)
 }
 
-/// Reads a whole HTTP/1.1 response (RFC 9112): by its length, its chunks, or its end.
+/// Parses an HTTP/1.1 response (RFC 9112) that is delimited by Content-Length, chunked encoding or EOF.
 fn parse(bytes: &[u8]) -> anyhow::Result<HttpResponse> {
     let split =
         bytes.windows(4).position(|window| window == b"\r\n\r\n").context("no HTTP response")?;
@@ -178,7 +165,7 @@ fn parse(bytes: &[u8]) -> anyhow::Result<HttpResponse> {
     let body = if header("transfer-encoding").is_some_and(|coding| coding.contains("chunked")) {
         unchunk(body)?
     } else if let Some(length) = header("content-length") {
-        body.get(..length.parse()?).context("the response is cut short")?.to_vec()
+        body.get(..length.parse()?).context("the HTTP response is truncated")?.to_vec()
     } else {
         body.to_vec()
     };
@@ -188,8 +175,10 @@ fn parse(bytes: &[u8]) -> anyhow::Result<HttpResponse> {
 fn unchunk(mut bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
-        let end =
-            bytes.windows(2).position(|window| window == b"\r\n").context("a chunk has no size")?;
+        let end = bytes
+            .windows(2)
+            .position(|window| window == b"\r\n")
+            .context("an HTTP chunk has no size line")?;
         let line = std::str::from_utf8(bytes.get(..end).unwrap_or_default())?;
         let size = usize::from_str_radix(line.split(';').next().unwrap_or_default().trim(), 16)?;
         let start = end + 2;
@@ -197,10 +186,10 @@ fn unchunk(mut bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
             return Ok(body);
         }
         let Some(chunk) = bytes.get(start..start.saturating_add(size)) else {
-            bail!("a chunk is cut short")
+            bail!("an HTTP chunk is truncated")
         };
         body.extend_from_slice(chunk);
-        bytes = bytes.get(start + size + 2..).context("a chunk has no end")?;
+        bytes = bytes.get(start + size + 2..).context("an HTTP chunk is not terminated")?;
     }
 }
 
@@ -208,7 +197,7 @@ fn unchunk(mut bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// A server that gives these answers, one after the other, on one connection.
+    /// Starts a server that sends these responses in order on one connection.
     pub(super) fn served(answers: &[&str]) -> HttpsClient {
         let key = rcgen::KeyPair::generate().expect("key");
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("params");
@@ -242,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_read_by_length_by_chunks_and_by_its_end() {
+    fn body_is_delimited_by_length_chunks_or_eof() {
         for response in [
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi and more",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\nh\r\n1;x=y\r\ni\r\n0\r\n\r\n",
@@ -254,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_response_is_an_error() {
+    fn truncated_response_is_an_error() {
         for response in [
             "",
             "HTTP/1.1 200 OK\r\n",

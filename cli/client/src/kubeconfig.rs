@@ -1,6 +1,6 @@
-//! Kubeconfigs as kubectl reads them: several files of which the first to name a thing wins, and paths from the folder of their file.
+//! Kubeconfig loader that follows kubectl: the first file to define a name wins, and paths are relative to their file.
 //!
-//! They stay JSON values, so that nothing is lost that is not known here.
+//! Entries stay JSON values, so unknown fields are preserved.
 
 use std::path::{Path, PathBuf};
 
@@ -11,28 +11,28 @@ use serde_json::{Value, json};
 
 use crate::exit::ExitReason;
 
-/// A cluster's extension that names more servers. kubectl passes over it, and keeps it.
+/// Cluster extension that lists additional API servers. kubectl ignores and preserves it.
 const SERVERS: &str = "podium.dev/servers";
-/// Before the names of what is merged into a user's file.
+/// Name prefix of the entries that are merged into a user's kubeconfig.
 pub const PREFIX: &str = "podium-";
-/// The fields that name a file.
+/// Kubeconfig fields that contain a file path.
 const PATHS: [&str; 4] =
     ["/certificate-authority", "/client-certificate", "/client-key", "/tokenFile"];
 
-/// One cluster, and one user of it.
+/// A resolved kubeconfig context: one cluster and one user.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Context {
-    /// The cluster's.
+    /// The cluster name.
     pub name: String,
-    /// As under `clusters[].cluster`, with the authority in it: it is good on any machine. An object.
+    /// The `clusters[].cluster` object, with the CA embedded so that it is portable.
     pub cluster: Value,
-    /// As under `users[].user`.
+    /// The `users[].user` object.
     pub user: Value,
     pub namespace: Option<String>,
 }
 
 impl Context {
-    /// The URLs of the cluster's servers; the first is the one that kubectl asks.
+    /// Returns the API server URLs. kubectl uses only the first.
     pub fn servers(&self) -> Vec<String> {
         let extensions = self.cluster["extensions"].as_array().into_iter().flatten();
         let ours = extensions.filter(|it| it["name"] == SERVERS);
@@ -41,7 +41,7 @@ impl Context {
         all.filter_map(Value::as_str).map(str::to_owned).collect()
     }
 
-    /// Names these instead.
+    /// Replaces the API server URLs.
     pub fn set_servers(&mut self, urls: &[String]) {
         let Some((first, more)) = urls.split_first() else { return };
         let Some(cluster) = self.cluster.as_object_mut() else { return };
@@ -57,7 +57,7 @@ impl Context {
         }
     }
 
-    /// A kubeconfig with this alone, under these names.
+    /// Builds a kubeconfig that contains only this context.
     pub fn document(&self, name: &str, user: &str) -> Value {
         let mut context = json!({"cluster": name, "user": user});
         if let Some(namespace) = &self.namespace {
@@ -81,13 +81,13 @@ pub fn files(named: Option<&Path>) -> Vec<PathBuf> {
     }
 }
 
-/// Those of `$KUBECONFIG`.
+/// Returns the files listed in `$KUBECONFIG`.
 pub fn named_files() -> Vec<PathBuf> {
     let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
     std::env::split_paths(&list).filter(|file| !file.as_os_str().is_empty()).collect()
 }
 
-/// The context of this name, or the current one.
+/// Resolves the named context, or the current context.
 pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> {
     let mut all = Vec::new();
     for file in files.iter().filter(|file| file.exists()) {
@@ -98,19 +98,20 @@ pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> 
     let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
     if all.is_empty() {
         return Err(ExitReason::Unreachable.because(format!(
-            "no cluster is named, and there is no {names}: say --kubeconfig or --name; `podium up` makes a rig"
+            "no cluster is selected, and {names} does not exist: pass --kubeconfig or --name, or create a local \
+             cluster with `podium up`"
         )));
     }
     let mut current = all.iter().filter_map(|(_, config)| config["current-context"].as_str());
     let Some(wanted) = wanted.or_else(|| current.find(|name| !name.is_empty())) else {
         return Err(ExitReason::Unreachable.because(format!(
-            "no cluster is named, and there is no current context in {names}: say --context or --name"
+            "no cluster is selected, and there is no current context in {names}: pass --context or --name"
         )));
     };
     let find = |kind: &str, name: &str| {
         all.iter().find_map(|(file, config)| entry(file, config, kind, name)).ok_or_else(|| {
             ExitReason::Unreachable.because(format!(
-                "there is no {kind} {name:?} in {names}; `kubectl config get-contexts` shows what there is"
+                "there is no {kind} {name:?} in {names}; list the contexts with `kubectl config get-contexts`"
             ))
         })
     };
@@ -133,26 +134,26 @@ pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> 
     })
 }
 
-/// What is in `<field>-data`, or else in the file `<field>`.
+/// Returns the decoded `<field>-data`, or else the contents of the file at `<field>`.
 pub fn pem(entry: &Value, field: &str) -> anyhow::Result<Option<String>> {
     let bytes = match (entry[format!("{field}-data")].as_str(), entry[field].as_str()) {
         (Some(data), _) => STANDARD
             .decode(data.replace(char::is_whitespace, ""))
-            .with_context(|| format!("the kubeconfig's {field}-data"))?,
+            .with_context(|| format!("decode the kubeconfig's {field}-data"))?,
         (None, Some(file)) => {
-            std::fs::read(file).with_context(|| format!("the kubeconfig's {field}, {file}"))?
+            std::fs::read(file).with_context(|| format!("read the kubeconfig's {field}, {file}"))?
         }
         (None, None) => return Ok(None),
     };
     Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
 }
 
-/// PEM as the fields `…-data` have it.
+/// Encodes PEM as base64 for a kubeconfig `*-data` field.
 pub fn data(pem: &str) -> String {
     STANDARD.encode(pem)
 }
 
-/// A user with a certificate.
+/// Builds a kubeconfig user entry with a client certificate.
 pub fn user(certificate_pem: &str, key_pem: &str) -> Value {
     json!({"client-certificate-data": data(certificate_pem), "client-key-data": data(key_pem)})
 }
@@ -162,28 +163,28 @@ pub fn home_file() -> Option<PathBuf> {
     std::env::home_dir().map(|home| home.join(".kube").join("config"))
 }
 
-/// YAML or JSON; always an object.
+/// Parses a kubeconfig in YAML or JSON. The result is always an object.
 pub fn parse(text: &str) -> anyhow::Result<Value> {
     let is_blank = text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'));
     if is_blank {
         return Ok(json!({}));
     }
     let config: Value = serde_json::from_str(text).or_else(|_| {
-        // The parser's own words quote the file, which is full of keys.
+        // The parser's error would quote the file, which contains private keys.
         serde_saphyr::from_str(text).map_err(|error| match error.location() {
-            Some(place) => anyhow!("no YAML, in line {}", place.line()),
-            None => anyhow!("no YAML"),
+            Some(place) => anyhow!("invalid YAML in line {}", place.line()),
+            None => anyhow!("invalid YAML"),
         })
     })?;
-    ensure!(config.is_object(), "no kubeconfig");
+    ensure!(config.is_object(), "invalid kubeconfig: the top level is not a mapping");
     Ok(config)
 }
 
-/// The context, cluster or user of this name, with paths that hold from anywhere.
+/// Returns the named context, cluster or user entry, with absolute paths.
 pub fn entry(file: &Path, config: &Value, kind: &str, name: &str) -> Option<Value> {
     let all = config[format!("{kind}s")].as_array()?;
     let mut entry = all.iter().find(|it| it["name"] == name)?[kind].clone();
-    // To kubectl, empty is left out.
+    // kubectl treats an empty string as unset.
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| value.as_str() != Some(""));
     }
@@ -227,7 +228,7 @@ users:
     }
 
     #[test]
-    fn the_first_file_to_name_a_thing_wins_and_paths_begin_at_their_file() {
+    fn first_kubeconfig_wins_and_paths_are_relative_to_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = written(folder.path());
         let expected = Context {
@@ -245,7 +246,7 @@ users:
     }
 
     #[test]
-    fn more_servers_stand_beside_the_extensions_of_others() {
+    fn extra_servers_preserve_other_extensions() {
         let cluster = json!({"server": "https://a", "extensions": [{"name": "theirs"}]});
         let mut context = Context {
             name: String::new(),
@@ -261,7 +262,7 @@ users:
     }
 
     #[test]
-    fn a_broken_file_is_not_quoted() {
+    fn parse_error_does_not_quote_kubeconfig() {
         let error = parse("users:\n- token: secret\n  ]broken: [\n").expect_err("no YAML");
         assert!(!format!("{error:#}").contains("secret"), "{error:#}");
         assert!(parse("- a list").is_err());

@@ -1,8 +1,7 @@
-//! KVM where it truly works, software emulation (TCG) otherwise.
+//! QEMU accelerator detection: KVM if it works, otherwise software emulation (TCG).
 //!
-//! `/dev/kvm` that opens proves little: nested and restricted hosts offer a device that cannot run a stock kernel. So the
-//! rig boots the very kernel that it is about to use, without a root file system, and believes KVM only if that kernel
-//! comes as far as missing it.
+//! Nested and restricted hosts may offer a `/dev/kvm` that cannot run a stock kernel. The probe therefore boots the image's kernel without
+//! a root file system, and selects KVM only if the kernel gets as far as failing to mount the root.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,27 +9,27 @@ use std::time::Duration;
 
 use crate::process::Child;
 
-/// How QEMU runs a machine's processor.
+/// The CPU virtualization mode of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Accelerator {
-    /// The host's processor.
+    /// Hardware virtualization.
     Kvm,
-    /// QEMU's own translator.
+    /// QEMU's software emulation.
     Tcg,
     /// No virtualization: the [native provider](crate::native).
     Native,
 }
 
-/// A kernel under working KVM needs well under a second to miss its root; a broken one hangs.
+/// With working KVM the probe takes well under a second. With broken KVM it hangs.
 const PROBE_DEADLINE: Duration = Duration::from_secs(8);
 
-/// All instructions that the translator knows, so that any container runs, without what only costs it time. Linux knows that this family
-/// does not speculate, which is true of the translator, and so spares it a detour at each indirect call; `erms` has memory copied byte by
-/// byte, `la57` is a fifth level of page tables, and the others are checked at each access. Pods start in a third less time by it.
+/// The TCG CPU model: all instructions, so that any container runs, minus features that slow emulation. Linux treats this CPU family as
+/// non-speculating, which is true of TCG, and skips retpolines. `erms` makes memory copies bytewise, `la57` adds a page table level, and
+/// the others are checked on each access. This cuts pod start time by a third.
 const EMULATED: &str = "max,vendor=CentaurHauls,family=5,-erms,-la57,-mpx,-smap,-pku,-pks";
 
 impl Accelerator {
-    /// Finds out which accelerator runs `kernel`, with the reason, for the operator.
+    /// Detects the accelerator that can run `kernel`. Also returns the reason, for display.
     #[must_use]
     pub fn detect(kernel: &Path) -> (Self, String) {
         match refuse_kvm(kernel) {
@@ -39,9 +38,9 @@ impl Accelerator {
         }
     }
 
-    /// QEMU's arguments. The translator works on one thread per machine, whatever its number of processors: on several it
-    /// may translate an instruction while another processor writes it (QEMU before 8.1, and Debian 12 has 7.2), and a kernel
-    /// that patches itself then dies of its own `int3`. Machines of one processor and clusters lose nothing by it.
+    /// Returns the QEMU arguments. TCG uses one thread per machine: before QEMU 8.1 (Debian 12 has 7.2), multi-threaded TCG can translate
+    /// an instruction while another vCPU rewrites it, so a self-patching kernel crashes on `int3`. Single-vCPU machines and clusters lose
+    /// no speed.
     #[must_use]
     pub fn arguments(self) -> &'static [&'static str] {
         match self {
@@ -51,7 +50,7 @@ impl Accelerator {
         }
     }
 
-    /// The processor that the machines see.
+    /// Returns the CPU model that guests see.
     #[must_use]
     pub fn processor(self) -> Option<String> {
         match self {
@@ -64,8 +63,8 @@ impl Accelerator {
         }
     }
 
-    /// By how much slower than a real machine everything that waits must be patient. Measured: a kernel reaches PID 1 in
-    /// 2.4 s under TCG and in about 0.3 s under KVM; three emulated machines on two cores share what one had.
+    /// Timeout multiplier relative to real hardware. A kernel reaches PID 1 in 2.4 s under TCG and about 0.3 s under KVM, and three
+    /// emulated machines may share two cores.
     #[must_use]
     pub fn patience(self) -> u32 {
         match self {
@@ -74,9 +73,9 @@ impl Accelerator {
         }
     }
 
-    /// The machine config's `timings.factor`. Less than [`Self::patience`], because what a cluster waits for are messages, which
-    /// emulation delays less than it delays a boot; and small enough that what a machine took with it runs elsewhere within a
-    /// minute also if it was the leader: 5 s until there is another, 17.5 s of silence, and a pod's start.
+    /// The machine config's `timings.factor`. It is lower than [`Self::patience`] because emulation delays messages less than a boot. It is
+    /// low enough for a failed leader's pods to run elsewhere within a minute: 5 s for the election, 17.5 s of missed heartbeats, and pod
+    /// startup.
     #[must_use]
     pub fn timings_factor(self) -> u32 {
         match self {
@@ -86,7 +85,7 @@ impl Accelerator {
     }
 }
 
-/// Why KVM is not usable, or `None` if it is.
+/// Returns the reason why KVM is unusable, or `None` if it works.
 fn refuse_kvm(kernel: &Path) -> Option<String> {
     let device = std::fs::OpenOptions::new().read(true).write(true).open("/dev/kvm");
     if let Err(error) = device {
@@ -94,12 +93,14 @@ fn refuse_kvm(kernel: &Path) -> Option<String> {
     }
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     if cfg!(target_arch = "x86_64") && !has_virtualisation(&cpuinfo) {
-        return Some("/dev/kvm is there, but the processor shows neither vmx nor svm".to_owned());
+        return Some(
+            "/dev/kvm exists, but the CPU has neither the vmx nor the svm flag".to_owned(),
+        );
     }
     match trial_boot(kernel) {
         Ok(true) => None,
-        Ok(false) => Some("/dev/kvm is there, but a trial boot of the kernel failed".to_owned()),
-        Err(error) => Some(format!("a trial boot under KVM: {error:#}")),
+        Ok(false) => Some("/dev/kvm exists, but a test boot of the kernel failed".to_owned()),
+        Err(error) => Some(format!("cannot run a test boot under KVM: {error:#}")),
     }
 }
 
@@ -124,7 +125,7 @@ fn trial_boot(kernel: &Path) -> anyhow::Result<bool> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    // With -no-reboot, the panic over the missing root ends QEMU.
+    // With -no-reboot, QEMU exits when the kernel panics for lack of a root file system.
     let mut child = Child::spawn(command)?;
     let ended = child.wait_for(PROBE_DEADLINE)?;
     let said = std::fs::read(&console).unwrap_or_default();
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn virtualisation_is_read_from_whole_flags() {
+    fn virtualization_detection_matches_whole_cpu_flags() {
         assert!(has_virtualisation("processor : 0\nflags\t\t: fpu vme svm lm\n"));
         assert!(has_virtualisation("flags : vmx\n"));
         assert!(!has_virtualisation("flags : fpu svm_lock lm\nbugs : vmx\n"));

@@ -1,4 +1,4 @@
-//! What a machine boots: an image's files, found by the manifest that `podium image build` leaves beside them.
+//! OS image files on the host, located through the manifest that `podium image build` writes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The manifest's file name.
 pub const MANIFEST: &str = "image.json";
 
-/// The firmware path: UEFI from a disk, as on metal, or QEMU's own loader, which is faster.
+/// Boot method: UEFI from a disk, as on bare metal, or QEMU's faster direct kernel boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Firmware {
@@ -19,15 +19,13 @@ pub enum Firmware {
     Uefi,
 }
 
-/// An image's files, by name in its folder.
+/// File names within an image directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// The unified kernel image.
     pub uki: String,
-    /// The kernel alone.
     pub kernel: String,
-    /// The initramfs alone.
     pub initramfs: String,
     /// The raw disk image.
     pub disk: String,
@@ -36,10 +34,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Writes the manifest into the image's folder.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Writes the manifest into the image directory.
     pub fn write(&self, folder: &Path) -> anyhow::Result<()> {
         let path = folder.join(MANIFEST);
         std::fs::write(&path, serde_json::to_string_pretty(self)?)
@@ -47,7 +42,7 @@ impl Manifest {
     }
 }
 
-/// An image on the host.
+/// An OS image directory on the host.
 #[derive(Clone, Debug)]
 pub struct OsImage {
     folder: PathBuf,
@@ -55,34 +50,29 @@ pub struct OsImage {
 }
 
 impl OsImage {
-    /// The image in `folder`.
-    ///
-    /// # Errors
-    /// There is none, or a file of it is missing; the message names it and the command that makes it.
+    /// Opens the image in `folder` and checks that all its files exist.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         let path = folder.join(MANIFEST);
         let text = std::fs::read_to_string(&path).with_context(|| {
-            format!("{}: make an image with `podium image build`", path.display())
+            format!("cannot read {}: build an image with `podium image build`", path.display())
         })?;
         let manifest = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
         let image = Self { folder: folder.canonicalize()?, manifest };
         for path in [image.uki(), image.kernel(), image.initramfs(), image.disk()] {
             ensure!(
                 path.is_file(),
-                "{} is missing: make it with `podium image build`",
+                "{} is missing: build it with `podium image build`",
                 path.display()
             );
         }
         Ok(image)
     }
 
-    /// The kernel alone.
     #[must_use]
     pub fn kernel(&self) -> PathBuf {
         self.folder.join(&self.manifest.kernel)
     }
 
-    /// The initramfs alone.
     #[must_use]
     pub fn initramfs(&self) -> PathBuf {
         self.folder.join(&self.manifest.initramfs)
@@ -94,20 +84,14 @@ impl OsImage {
         self.folder.join(&self.manifest.uki)
     }
 
-    /// SHA-256 of what it boots, in hexadecimal digits.
-    ///
-    /// # Errors
-    /// The unified kernel image cannot be read.
+    /// Returns the hex SHA-256 digest of the unified kernel image.
     pub fn digest(&self) -> anyhow::Result<String> {
         let uki = std::fs::read(self.uki()).with_context(|| self.uki().display().to_string())?;
         let digest = ring::digest::digest(&ring::digest::SHA256, &uki);
         Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
-    /// The version that it calls itself.
-    ///
-    /// # Errors
-    /// The unified kernel image cannot be read, or is none.
+    /// Returns the version recorded in the unified kernel image.
     pub fn version(&self) -> anyhow::Result<OsVersion> {
         let uki = std::fs::read(self.uki()).with_context(|| self.uki().display().to_string())?;
         Ok(podium_init::os_image::Manifest::read(&uki)?.version)

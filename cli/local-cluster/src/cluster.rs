@@ -1,6 +1,6 @@
-//! A cluster of virtual machines: what it is made of, and its parts.
+//! Local cluster: its options, machines, network and registry.
 //!
-//! How the rig speaks to the API is in [`api`], what can be done to machines and links in [`crate::fault`].
+//! API access is in [`api`], and fault injection in [`crate::fault`].
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -32,52 +32,49 @@ mod provider;
 pub use api::{Login, kubeconfig, kubeconfig_for};
 pub use podium_switch::{HOST_ADDRESS, Outbound, OutsidePort, is_metadata};
 
-/// The DNS name of [`HOST_ADDRESS`] in a rig that is not offline.
+/// The DNS name of [`HOST_ADDRESS`] in a cluster with outbound access.
 pub const HOST_NAME: &str = "host.podium.internal";
 
-/// The LAN of every rig; it exists only inside its switch, so rigs do not meet.
+/// The LAN gateway. Each cluster's LAN exists only inside its own switch, so addresses cannot conflict.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The first machine has .10, the second .11; the LAN is a /24.
 const FIRST_ADDRESS: u8 = 10;
-/// More do not fit the LAN, nor any host that this rig is meant for.
+/// More machines would fit neither the /24 LAN nor a typical host.
 pub const MACHINES_MAX: u16 = 100;
-/// How far a machine's second address is from its first: beyond the first ones of all machines.
+/// Offset from a machine's initial address to its alternate address, beyond all initial addresses.
 const ADDRESS_STEP: u8 = 120;
-/// Machines beyond these join as workers, unless the options say otherwise.
+/// Default number of voters. Additional machines join as workers.
 const VOTERS: u16 = 3;
 /// The API's port on every node.
 pub const API_PORT: u16 = 6443;
 
-/// How a cluster is put together.
+/// Configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Where things are kept.
     pub layout: Layout,
-    /// What the machines boot.
+    /// The OS image directory.
     pub image: PathBuf,
-    /// How the machines run.
     pub provider: Provider,
     /// The machine config's `timings.factor`; by default the accelerator's.
     pub timings_factor: Option<u32>,
-    /// How many machines.
+    /// The number of machines.
     pub machines: u16,
-    /// How many of them form the cluster; the others join it. Three, or all if there are fewer, if left out.
+    /// The number of machines that bootstrap the cluster; the rest join it. Defaults to three, or all if there are fewer.
     pub expect: Option<u32>,
     /// Machines that never form a cluster: their config has `expect: 0`.
     pub join_only: Vec<u16>,
-    /// Memory of each, in MiB.
+    /// Memory per machine, in MiB.
     pub memory_mebibytes: u32,
-    /// Virtual processors of each.
+    /// vCPUs per machine.
     pub processors: u32,
-    /// The size of each machine's disk in MiB; it takes room on the host as the machine writes.
+    /// Disk size per machine, in MiB. The disk files are sparse.
     pub disk_mebibytes: u64,
-    /// How they boot.
     pub firmware: Firmware,
-    /// KVM or not; found out if left out.
+    /// The QEMU accelerator; detected if unset.
     pub accelerator: Option<Accelerator>,
     /// More host ports that the machines may reach on [`GATEWAY`].
     pub outside: Vec<OutsidePort>,
-    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    /// Outbound connectivity through the host. By default the cluster is offline.
     pub outbound: Option<Outbound>,
     /// The `machine` section of every machine's config.
     pub machine: Option<document::Machine>,
@@ -87,33 +84,33 @@ pub struct ClusterOptions {
     pub api_port: u16,
     /// Whether the machines' disks have a write cache that a power cut may empty.
     pub volatile_cache: bool,
-    /// Whether the machines keep what their kernels said before a panic.
+    /// Whether kernel logs survive a panic (pstore).
     pub panic_store: bool,
-    /// Changes to the machine config, last before it is written.
+    /// Hook that edits the shared machine config before it is written.
     pub adjust: fn(&mut document::Document),
-    /// More raw disks for every machine, after its own; only sensible for one machine.
+    /// Additional raw disks, attached to every machine. Use only with a single machine.
     pub extra_disks: Vec<PathBuf>,
-    /// What decides which frames bad links lose; random if left out. Tests print it when they fail.
+    /// RNG seed for link faults; random if unset. Failing tests print it.
     pub seed: Option<u64>,
-    /// Changes to one machine's config, for machines that are not like the others.
+    /// Hook that edits the config of an individual machine.
     pub adjust_one: fn(u16, &mut document::Document),
-    /// What the cluster runs as soon as it has formed.
+    /// Workloads that are deployed after bootstrap.
     pub application: Application,
-    /// On which subnets the machines are, and whether those have IPv6.
+    /// The machines' subnets and IPv6 setting.
     pub wiring: Topology,
 }
 
-/// What a cluster runs without being asked.
+/// Workloads that a cluster deploys automatically after bootstrap.
 #[derive(Clone, Debug, Default)]
 pub struct Application {
     /// Files with manifests, as for `kubectl apply`.
     pub manifests: Vec<PathBuf>,
-    /// Files with its images, for the registry.
+    /// Image archives to push to the local registry.
     pub image_archives: Vec<PathBuf>,
 }
 
 impl Application {
-    /// The manifests as one text; none if there is none.
+    /// Concatenates the manifests. Returns `None` if there are none.
     fn text(&self) -> anyhow::Result<Option<String>> {
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path).with_context(|| path.display().to_string())
@@ -156,14 +153,14 @@ impl ClusterOptions {
         }
     }
 
-    /// The first machine keeps the state alone, and so many more are its workers.
+    /// Configures one voter and `workers` workers.
     #[must_use]
     pub fn with_workers(self, workers: u16) -> Self {
         Self {
             machines: 1 + workers,
             expect: Some(1),
             adjust: |config| config.cluster.voters = Some(1),
-            // Each would form a cluster of its own.
+            // Otherwise each worker would bootstrap its own cluster.
             adjust_one: |machine, config| config.cluster.expect = Some(u32::from(machine == 0)),
             ..self
         }
@@ -175,7 +172,7 @@ impl ClusterOptions {
     }
 }
 
-/// What machines are put on: made by [`Cluster::prepare`], or kept in a snapshot.
+/// Inputs for assembling a cluster, from [`Cluster::prepare`] or from a snapshot.
 pub(crate) struct ClusterBase {
     pub(crate) native: Option<Arc<native::Host>>,
     pub(crate) image: OsImage,
@@ -186,7 +183,7 @@ pub(crate) struct ClusterBase {
     pub(crate) configs: Vec<PathBuf>,
 }
 
-/// A cluster whose machines can be switched on. Dropping it cuts the power of all of them; their disks stay.
+/// A local cluster. Dropping it powers off all machines and keeps their disks.
 #[derive(Debug)]
 pub struct Cluster {
     layout: Layout,
@@ -198,7 +195,7 @@ pub struct Cluster {
     is_capturing: bool,
     addresses: Vec<Ipv4Addr>,
     api_addresses: Vec<SocketAddr>,
-    /// Leads to whichever machine answers.
+    /// Host address that forwards to any responsive API server.
     api_front: SocketAddr,
     switch: Switch,
     wiring: Topology,
@@ -208,19 +205,16 @@ pub struct Cluster {
     time_offset_milliseconds: Option<i64>,
     registry: Option<Registry>,
     authority: Option<String>,
-    // Last: the sockets' folder goes when nothing uses it any more.
+    // Declared last, so that the socket directory is dropped after its users.
     _sockets: Option<tempfile::TempDir>,
 }
 
 impl Cluster {
-    /// Makes what is missing (secrets, disks, registry) and starts the network; the machines are still off.
-    ///
-    /// # Errors
-    /// The image or a program is missing, or a port is taken.
+    /// Creates any missing credentials, disks and registry, and starts the network. The machines stay powered off.
     pub fn prepare(options: &ClusterOptions) -> anyhow::Result<Self> {
         ensure!(
             (1..=MACHINES_MAX).contains(&options.machines),
-            "a rig has 1 to {MACHINES_MAX} machines, not {}",
+            "a local cluster has 1 to {MACHINES_MAX} machines, not {}",
             options.machines
         );
         options.wiring.check(options.machines)?;
@@ -229,7 +223,7 @@ impl Cluster {
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
         let accelerator = match (&native, options.accelerator) {
             (Some(host), _) => (Accelerator::Native, format!("native, on Linux {}", host.kernel)),
-            (None, Some(accelerator)) => (accelerator, "as asked".to_owned()),
+            (None, Some(accelerator)) => (accelerator, "selected explicitly".to_owned()),
             (None, None) => Accelerator::detect(&image.kernel()),
         };
         let mut registry = options
@@ -237,7 +231,10 @@ impl Cluster {
             .then(|| Registry::start(&options.layout.cache(), &options.layout.registry(), GATEWAY))
             .transpose()?;
         for file in &options.application.image_archives {
-            registry.as_mut().context("images need a registry")?.push_archive(file)?;
+            registry
+                .as_mut()
+                .context("cannot push image archives: the local registry is disabled")?
+                .push_archive(file)?;
         }
         let overlay = native.as_ref().and_then(|host| host.network.fallback_overlay);
         let configs = write_machine_configs(
@@ -253,7 +250,7 @@ impl Cluster {
         )
     }
 
-    /// Makes disks that are missing and starts the network.
+    /// Creates any missing disks and starts the network.
     pub(crate) fn assemble(options: &ClusterOptions, base: ClusterBase) -> anyhow::Result<Self> {
         let ClusterBase { native, image, credentials, accelerator, registry, configs } = base;
         let (accelerator, accelerator_reason) = accelerator;
@@ -301,41 +298,33 @@ impl Cluster {
         })
     }
 
-    /// How the machines are run, and why.
+    /// Returns the accelerator and the reason for its selection.
     #[must_use]
     pub fn accelerator(&self) -> (Accelerator, &str) {
         (self.accelerator, &self.accelerator_reason)
     }
 
-    /// A time limit that suits a real machine, made longer for an emulated one.
+    /// Scales a timeout for real hardware to this cluster's accelerator.
     #[must_use]
     pub fn patient(&self, limit: Duration) -> Duration {
         limit * self.accelerator.patience()
     }
 
-    /// The machines.
     pub fn machines(&mut self) -> &mut [Vm] {
         &mut self.vms
     }
 
-    /// How many there are.
     #[must_use]
     pub fn machine_count(&self) -> u16 {
         u16::try_from(self.vms.len()).unwrap_or(u16::MAX)
     }
 
-    /// One machine.
-    ///
-    /// # Panics
-    /// There is no machine `index`.
+    /// Returns the machine at `index`. Panics if it does not exist.
     pub fn machine(&mut self, index: u16) -> &mut Vm {
         &mut self.vms[usize::from(index)]
     }
 
-    /// The machine `index`, if there is one.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Returns the machine at `index`, or an error if it does not exist.
     pub fn existing(&mut self, index: u16) -> anyhow::Result<&mut Vm> {
         let count = self.vms.len();
         let machine = self.vms.get_mut(usize::from(index));
@@ -344,19 +333,19 @@ impl Cluster {
         })
     }
 
-    /// What decides which frames bad links lose, double and hold back.
+    /// Returns the RNG seed for frame loss, duplication and reordering.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.seed
     }
 
-    /// On which subnets the machines are.
+    /// Returns the network topology.
     #[must_use]
     pub fn wiring(&self) -> &Topology {
         &self.wiring
     }
 
-    /// What is wrong with the links.
+    /// Returns the active link faults.
     #[must_use]
     pub fn links(&self) -> &Links {
         &self.links
@@ -366,7 +355,6 @@ impl Cluster {
         &mut self.links
     }
 
-    /// The network between them.
     #[must_use]
     pub fn switch(&self) -> &Switch {
         &self.switch
@@ -386,10 +374,7 @@ impl Cluster {
         self.addresses[usize::from(index)]
     }
 
-    /// Gives every machine another address, from its next boot on.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Assigns each machine a different address, effective at its next boot.
     pub fn readdress(&mut self) -> anyhow::Result<()> {
         let other = |(address, index): (&Ipv4Addr, u16)| {
             let first = self.wiring.address(index);
@@ -401,21 +386,18 @@ impl Cluster {
         self.set_addresses(addresses)
     }
 
-    /// Gives one machine another address, of which it learns when it next renews its lease, and says which.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Assigns a machine a new address, effective at its next DHCP renewal, and returns the address.
     pub fn readdress_under_way(&mut self, index: u16) -> anyhow::Result<Ipv4Addr> {
         let mut addresses = self.addresses.clone();
         let address = &mut addresses[usize::from(index)];
         *address = Ipv4Addr::from_bits(address.to_bits() + u32::from(ADDRESS_STEP));
-        // The server renews the leases before its last change; after two it knows the old one no more.
+        // The DHCP server still renews the leases from before its last change, so two changes are needed to drop the old one.
         self.set_addresses(addresses.clone())?;
         self.set_addresses(addresses)?;
         Ok(self.address(index))
     }
 
-    /// Gives the machines these addresses, in their order, from their next boot on.
+    /// Assigns these addresses to the machines in order, effective at their next boot.
     pub(crate) fn set_addresses(&mut self, addresses: Vec<Ipv4Addr>) -> anyhow::Result<()> {
         let leases = addresses.iter().zip(0..).map(|(address, index)| Lease {
             mac: MacAddress::of_vm(index),
@@ -427,17 +409,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// How far the time that the machines are told is from the host's; `None`: they are not told.
+    /// Returns the NTP server's offset from the host clock, or `None` if the server is disabled.
     #[must_use]
     pub fn time_offset_milliseconds(&self) -> Option<i64> {
         self.time_offset_milliseconds
     }
 
-    /// Changes the rig's time: what its time server says from now on (`None`: nothing), and what hardware clocks say at a
-    /// machine's next boots. Machines that are on ask within a minute.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Sets the offset of the NTP server (`None` disables it) and of the hardware clocks at later boots. Running machines poll NTP within a
+    /// minute.
     pub fn set_time(&mut self, offset_milliseconds: Option<i64>) -> anyhow::Result<()> {
         self.require_qemu("clock faults")?;
         self.switch.set_time(offset_milliseconds)?;
@@ -448,31 +427,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// Where the cluster's API is on the host: at whichever machine answers.
+    /// Returns the host address that forwards to any responsive API server.
     #[must_use]
     pub fn api_front(&self) -> SocketAddr {
         self.api_front
     }
 
-    /// Where a machine's API is on the host.
-    ///
-    /// # Panics
-    /// There is no machine `index`.
+    /// Returns the host address of one machine's API server. Panics if the machine does not exist.
     #[must_use]
     pub fn api_address(&self, index: u16) -> SocketAddr {
         self.api_addresses[usize::from(index)]
     }
 
-    /// Where things are.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Switches all machines on that are off.
-    ///
-    /// # Errors
-    /// QEMU does not start.
+    /// Powers on all machines that are off.
     pub fn power_on(&mut self) -> anyhow::Result<()> {
         for vm in &mut self.vms {
             if !vm.is_on() {
@@ -482,10 +454,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Presses all power buttons and waits; a machine that has not obeyed by then has its power cut.
-    ///
-    /// # Errors
-    /// QEMU cannot be reached or killed.
+    /// Shuts down all machines gracefully, and forces off those still running after `limit`.
     pub fn shut_down(&mut self, limit: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
         for vm in &mut self.vms {
@@ -496,7 +465,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The ends of all consoles.
+    /// Returns the last console lines of every machine.
     #[must_use]
     pub fn consoles(&self) -> String {
         let console = |(index, vm): (u16, &Vm)| {
@@ -514,7 +483,7 @@ pub fn machine_address(index: u16) -> Ipv4Addr {
     Ipv4Addr::new(a, b, c, last)
 }
 
-/// Writes the config that the machines share, and those of machines that differ; returns each machine's.
+/// Writes the shared machine config and any per-machine variants. Returns each machine's config path.
 fn write_machine_configs(
     options: &ClusterOptions,
     credentials: &Credentials,
@@ -533,7 +502,7 @@ fn write_machine_configs(
     (options.adjust)(&mut config);
     let shared = config.to_yaml()?;
     if config.cluster.manifests.is_some() || options.machine.is_some() {
-        // What is wrong with them is better told here than on a console.
+        // Validate here, so that the user need not find the error on a console.
         podium_init::config::decode(&shared)?;
     }
     let path = options.layout.machine_config();

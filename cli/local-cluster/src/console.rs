@@ -1,8 +1,8 @@
-//! What a machine prints on its serial console, as the rig reads it.
+//! Reader for a machine's serial console log.
 
 use std::path::{Path, PathBuf};
 
-/// Follows a console's file, line by line.
+/// Follows a console log line by line.
 #[derive(Debug)]
 pub struct Console {
     path: PathBuf,
@@ -10,13 +10,13 @@ pub struct Console {
 }
 
 impl Console {
-    /// From the start of the file, which need not exist yet.
+    /// Starts at the beginning of the log, which need not exist yet.
     #[must_use]
     pub fn open(path: &Path) -> Self {
         Self { path: path.to_owned(), read_bytes: 0 }
     }
 
-    /// The whole lines that have come since the last call, without the terminal's control sequences.
+    /// Returns the complete lines written since the last call, without terminal control sequences.
     pub fn lines(&mut self) -> Vec<String> {
         let bytes = std::fs::read(&self.path).unwrap_or_default();
         let new = bytes.get(self.read_bytes..).unwrap_or_default();
@@ -27,7 +27,7 @@ impl Console {
     }
 }
 
-/// The last `count` lines of a console, for an error's message.
+/// Returns the last `count` console lines, for error messages.
 #[must_use]
 pub fn tail(path: &Path, count: usize) -> String {
     let bytes = std::fs::read(path).unwrap_or_default();
@@ -36,7 +36,7 @@ pub fn tail(path: &Path, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-/// Drops control characters, and ANSI's CSI sequences (ECMA-48, 5.4) whole.
+/// Removes control characters and ANSI CSI sequences (ECMA-48, 5.4).
 fn plain(line: &str) -> String {
     let mut out = String::with_capacity(line.len());
     let mut rest = line.chars().peekable();
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_lines_are_read_and_each_once() {
+    fn console_returns_each_complete_line_once() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let mut console = Console::open(file.path());
         assert!(console.lines().is_empty());

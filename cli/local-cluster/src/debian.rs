@@ -1,7 +1,7 @@
-//! Programs and libraries out of Debian packages, without installing them.
+//! Download cache for Debian packages.
 //!
-//! The rig needs a registry to run and programs to put into test images, but a person's machine should not get a Redis
-//! service and a registry service because they tried a cluster. So packages are downloaded and unpacked into a cache.
+//! Local clusters need a registry binary and binaries for test images. Installing those packages would start Redis and registry services on
+//! the user's host, so they are only unpacked into a cache.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::FlockOperation;
 
-/// Unpacks `packages` (and nothing that they depend on) and returns the folder with their files. A folder that is complete
-/// is used again.
-///
-/// # Errors
-/// A package cannot be downloaded or unpacked; the tools' words are in the error.
+/// Unpacks `packages` without their dependencies and returns the directory. A complete earlier result is reused.
 pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
     let _alone = alone(cache)?;
     let folder = cache.join(name);
@@ -25,7 +21,7 @@ pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<Pat
     }
     remove_all(&folder)?;
     let downloads = tempfile::tempdir_in(make(cache)?)?;
-    // apt downloads as an unprivileged user, which must be able to reach the folder; or warns that it cannot.
+    // apt downloads as an unprivileged user, and warns if that user cannot access the directory.
     let mut download = Command::new("apt-get");
     download
         .args(["-qq", "-o", "APT::Sandbox::User=root", "download"])
@@ -42,11 +38,8 @@ pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<Pat
     Ok(folder)
 }
 
-/// Waits until nobody else, in this process or another, changes what rigs share in `folder`, and keeps others waiting until the
-/// value is dropped. Not to be asked for twice at a time.
-///
-/// # Errors
-/// The folder cannot be made or written to.
+/// Takes an exclusive lock on the shared directory `folder`, across threads and processes, until the result is dropped. The lock is not
+/// reentrant.
 pub fn alone(folder: &Path) -> anyhow::Result<File> {
     let path = make(folder)?.join(".lock");
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
@@ -68,10 +61,7 @@ fn remove_all(folder: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Runs a command to its end and returns what it printed.
-///
-/// # Errors
-/// It cannot be started, or fails; its standard error is in the error.
+/// Runs a command and returns its stdout. On failure the error includes its stderr.
 pub fn run(mut command: Command) -> anyhow::Result<Vec<u8>> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("start {name}"))?;
@@ -82,15 +72,16 @@ pub fn run(mut command: Command) -> anyhow::Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-/// The file that `folder/path` really is, following links inside the unpacked tree only.
-///
-/// # Errors
-/// There is no such file, or its links leave the tree.
+/// Resolves symlinks in `folder/path`. Fails if the result is outside the unpacked tree.
 pub fn resolve(folder: &Path, path: &str) -> anyhow::Result<PathBuf> {
     let file = folder
         .join(path)
         .canonicalize()
         .with_context(|| format!("{path} in {}", folder.display()))?;
-    ensure!(file.starts_with(folder.canonicalize()?), "{path} leads out of {}", folder.display());
+    ensure!(
+        file.starts_with(folder.canonicalize()?),
+        "{path} resolves to a location outside {}",
+        folder.display()
+    );
     Ok(file)
 }

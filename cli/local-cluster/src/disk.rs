@@ -1,4 +1,4 @@
-//! A machine's disk as a sparse file of the host.
+//! Operations on sparse disk image files.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -10,11 +10,8 @@ use rustix::fs::{SeekFrom, seek};
 
 const SECTOR_BYTES: u64 = 512;
 
-/// The bytes of a partition, counted from 1 (UEFI specification, 5.3.3: the table begins at the third sector, and none of our
-/// images has it elsewhere).
-///
-/// # Errors
-/// The disk cannot be read.
+/// Returns the byte range of GPT partition `number`, counted from 1. Assumes that the entries start at LBA 2, as in all Podium images (UEFI
+/// specification, 5.3.3).
 pub fn partition(disk: &Path, number: u64) -> anyhow::Result<Range<u64>> {
     const ENTRY_BYTES: u64 = 128;
     let mut sectors = [0; 16];
@@ -31,10 +28,7 @@ pub(crate) fn flip_bits(path: &Path, marker: &[u8]) -> anyhow::Result<usize> {
     flip_bits_where(path, marker.len(), |bytes| bytes == marker)
 }
 
-/// The same wherever so many bytes are found to be what is looked for; says how often. The machine must be off.
-///
-/// # Errors
-/// The disk cannot be read or written.
+/// Flips a bit in every byte sequence that matches the predicate, and returns the number of matches. The machine must be off.
 pub fn flip_bits_where(
     path: &Path,
     length: usize,
@@ -66,10 +60,7 @@ pub fn copy_sparse(from: &Path, to: &Path) -> anyhow::Result<()> {
     copy_part(from, 0..std::fs::metadata(from)?.len(), to)
 }
 
-/// The same of a part of a file.
-///
-/// # Errors
-/// One cannot be read, or the other not written.
+/// Copies a byte range of a file and preserves holes.
 pub fn copy_part(from: &Path, part: Range<u64>, to: &Path) -> anyhow::Result<()> {
     let (mut source, mut target) = (File::open(from)?, File::create(to)?);
     let mut at = part.start;
@@ -91,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_has_the_same_bytes_and_holes() {
+    fn sparse_copy_preserves_data_and_holes() {
         use std::os::unix::fs::MetadataExt as _;
         let folder = tempfile::tempdir().expect("folder");
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
@@ -121,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_marker_is_spoiled_and_nothing_else() {
+    fn flip_bits_corrupts_only_markers() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let write = |bytes: &[u8], at| file.as_file().write_all_at(bytes, at).expect("write");
         write(b"one marker here", 5);

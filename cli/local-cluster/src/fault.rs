@@ -1,4 +1,4 @@
-//! What can be done to a rig's machines and links, as one type that the command line and the tests share.
+//! Fault injection for the machines and links of a local cluster, shared by `podium fault` and the tests.
 
 use anyhow::Context as _;
 use podium_switch::{LinkCondition, MacAddress, PortId};
@@ -7,46 +7,42 @@ use serde::{Deserialize, Serialize};
 use crate::Cluster;
 use crate::links::{LinkEnd, LinkFault};
 
-/// A fault, or the end of one.
+/// A fault to inject or to clear.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fault {
-    /// Links go bad, or good again.
+    /// Degrades or restores network links.
     Link(LinkFault),
-    /// The machine's processors stop; the world goes on without it.
+    /// Pauses the machine's CPUs.
     Pause(u16),
-    /// They go on.
+    /// Resumes a paused machine.
     Resume(u16),
-    /// The machine's power goes, without a flush or a goodbye. A machine that is off stays off.
+    /// Cuts the machine's power without flushing. Has no effect if it is off.
     PowerOff(u16),
-    /// The machine is switched on.
+    /// Powers the machine on.
     PowerOn(u16),
-    /// The power goes and comes back at once.
+    /// Power-cycles the machine.
     Reset(u16),
-    /// At its next boots, the machine's hardware clock starts at this time: `YYYY-MM-DD` or `YYYY-MM-DDTHH:MM:SS` in UTC; the
-    /// rig's time without one.
+    /// Sets the hardware clock for later boots: `YYYY-MM-DD` or `YYYY-MM-DDTHH:MM:SS` in UTC. `None` restores the cluster's time.
     Clock(u16, Option<String>),
-    /// The rig's time, which machines are told by SNTP, is so many milliseconds from the host's; `None`: they are not told.
+    /// Offsets the SNTP server from the host clock, in milliseconds. `None` disables the server.
     Time(Option<i64>),
-    /// One machine is told a time that is so many milliseconds from the rig's, and follows it when it next asks.
+    /// Offsets SNTP responses to one machine, in milliseconds, from its next poll.
     Skew(u16, i64),
-    /// Whether the rig's name server answers.
+    /// Enables or disables the LAN's DNS server.
     Names(bool),
-    /// The machine's disk does so many reads and writes a second, until it is switched off; `None`: as many as it can.
+    /// Limits the disk's IOPS until power-off. `None` removes the limit.
     SlowDisk(u16, Option<u32>),
-    /// Whether the machine has a network card for which no image has a driver.
+    /// Attaches or detaches a NIC for which the image has no driver.
     StrangeCard(u16, bool),
-    /// The machine, which is off, gets a blank disk.
+    /// Replaces a powered-off machine's disk with a blank one.
     ReplaceDisk(u16),
-    /// DHCP has another address for every machine, which learns of it at its next boot.
+    /// Changes every machine's DHCP address, effective at its next boot.
     Readdress,
 }
 
 impl Cluster {
-    /// Does it.
-    ///
-    /// # Errors
-    /// There is no such machine, or it is not in the state that the fault is about.
+    /// Injects the fault. Fails if the machine does not exist or is in the wrong power state.
     pub fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Clock(..) | Fault::Skew(..) => self.require_qemu("clock faults")?,
@@ -81,10 +77,7 @@ impl Cluster {
         }
     }
 
-    /// Changes links: [`Fault::Link`] without the wrapping.
-    ///
-    /// # Errors
-    /// There is no such machine.
+    /// Applies a link fault; shorthand for injecting [`Fault::Link`].
     pub fn change_links(&mut self, change: &LinkFault) -> anyhow::Result<()> {
         for (from, to, condition) in self.links_mut().apply(change)? {
             self.set_link(from, to, condition)?;
@@ -92,7 +85,7 @@ impl Cluster {
         self.update_bridge()
     }
 
-    /// The switch's port of one end.
+    /// Returns the switch port of a link endpoint.
     #[must_use]
     pub fn port(&self, end: LinkEnd) -> PortId {
         match end {

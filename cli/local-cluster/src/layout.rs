@@ -1,16 +1,15 @@
-//! Where a rig keeps what it makes.
+//! Directory layout of local clusters.
 //!
 //! ```text
-//! .podium/image/              the image, if no other is named
-//! .podium/cache/              Debian packages, kernels, container images, frozen clusters: safe to delete
-//! .podium/registry/           certificates and data of the rig's registry, shared by its clusters
-//! .podium/snapshots/<name>/   clusters that stand still: see `snapshot.rs`
+//! .podium/image/              the default OS image
+//! .podium/cache/              Debian packages, kernels, container images, test snapshots; safe to delete
+//! .podium/registry/           certificates and data of the local registry, shared by all clusters
+//! .podium/snapshots/<name>/   cluster snapshots: see `snapshot.rs`
 //! .podium/clusters/<name>/    token, admin.key, admin.crt, kubeconfig, machine.yaml
 //!   machines/<name>/          disk.raw, console.log, qemu.log; n1 is the first machine
 //! ```
 //!
-//! Unix sockets live in a short folder of their own: their paths may have 107 bytes (unix(7)), and a checkout's may be
-//! longer.
+//! Unix sockets are in a separate directory with a short path, because socket paths are limited to 107 bytes (unix(7)).
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +17,7 @@ use anyhow::Context as _;
 
 use crate::links::machine_name;
 
-/// The folders of one cluster.
+/// The directories of one local cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
@@ -26,52 +25,48 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The cluster `name` under `root` (usually `.podium`).
-    ///
-    /// # Errors
-    /// `root` cannot be made.
+    /// Returns the layout of cluster `name`, and creates `root` (usually `.podium`) if needed.
     pub fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
         std::fs::create_dir_all(root).with_context(|| root.display().to_string())?;
         Ok(Self { root: root.canonicalize()?, name: name.to_owned() })
     }
 
-    /// The cluster's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The image that is booted if no other is named.
+    /// The default OS image directory.
     #[must_use]
     pub fn default_image(&self) -> PathBuf {
         self.root.join("image")
     }
 
-    /// Downloads, kept between clusters.
+    /// The download cache, shared between clusters.
     #[must_use]
     pub fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
 
-    /// Where snapshots are, of all clusters under this root.
+    /// The snapshot directory, shared between clusters.
     #[must_use]
     pub fn snapshots(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
-    /// All that belongs to the cluster.
+    /// The cluster's directory.
     #[must_use]
     pub fn cluster(&self) -> PathBuf {
         self.root.join("clusters").join(&self.name)
     }
 
-    /// One machine's folder.
+    /// The directory of one machine.
     #[must_use]
     pub fn machine(&self, index: u16) -> PathBuf {
         self.cluster().join("machines").join(machine_name(index))
     }
 
-    /// The registry's folder: one for all clusters under this root, so that images are loaded once.
+    /// The registry directory. All clusters under this root share it, so images are pushed only once.
     #[must_use]
     pub fn registry(&self) -> PathBuf {
         self.root.join("registry")

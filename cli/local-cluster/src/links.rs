@@ -1,9 +1,9 @@
-//! The links between a rig's machines, and what is wrong with them.
+//! Network fault model for the links of a local cluster.
 //!
-//! Pure: a fault in, the conditions that it changes out; [`crate::Cluster::inject`] hands them to the switch. Faults add up:
-//! a link that is slow stays slow while a partition cuts it, until somebody heals it.
+//! Applying a fault is pure and returns the changed link conditions, which [`crate::Cluster::inject`] passes to the switch. Faults
+//! accumulate: a delayed link stays delayed during a partition, until it is healed.
 //!
-//! A link is one direction between two ends. The host is an end as well: the API's forwards, the registry and DHCP are there.
+//! A link is one direction between two endpoints. The host is an endpoint too, and provides port forwards, the registry and DHCP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LinkEnd {
-    /// A machine, from 0.
+    /// A machine, by zero-based index.
     Machine(u16),
-    /// The host, as the machines see it: their gateway.
+    /// The host, which is the machines' gateway.
     Host,
 }
 
@@ -47,61 +47,56 @@ pub fn machine_name(index: u16) -> String {
     format!("n{}", u32::from(index) + 1)
 }
 
-/// The index of the machine `name`.
-///
-/// # Errors
-/// It is no machine's name.
+/// Parses a machine name such as `n1` into its index.
 pub fn parse_machine(name: &str) -> anyhow::Result<u16> {
     let number = name.strip_prefix('n').and_then(|digits| digits.parse::<u16>().ok());
     let index = number.and_then(|number| number.checked_sub(1));
-    index.with_context(|| format!("{name:?} is no machine: machines are called n1, n2, n3…"))
+    index.with_context(|| format!("{name:?} is not a machine name: expected n1, n2, n3, ..."))
 }
 
-/// Which links.
+/// A selection of links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Path {
-    /// One end.
     pub from: LinkEnd,
-    /// The other; all machines if left out.
+    /// The destination; all machines if unset.
     pub to: Option<LinkEnd>,
-    /// Only what goes from the one to the other.
+    /// Selects only the direction from `from` to `to`.
     pub one_way: bool,
 }
 
-/// A change of links.
+/// A fault to apply to links, or its removal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LinkFault {
-    /// Nothing passes.
+    /// Drops all frames.
     Cut(Path),
-    /// Frames are late, by `delay` and up to `jitter` more.
+    /// Delays frames by `delay` plus up to `jitter`.
     Delay {
-        /// Which links.
         path: Path,
-        /// Every frame.
+        /// Fixed delay for every frame.
         delay: Duration,
-        /// Each frame by an amount of its own.
+        /// Maximum additional random delay per frame.
         jitter: Duration,
     },
-    /// Frames are lost, so many of a thousand.
+    /// Drops frames at this per-mille rate.
     Loss(Path, u16),
-    /// Frames come twice, so many of a thousand.
+    /// Duplicates frames at this per-mille rate.
     Duplicate(Path, u16),
-    /// Frames are held back until others have overtaken them, so many of a thousand.
+    /// Reorders frames at this per-mille rate.
     Reorder(Path, u16),
-    /// Packets of more than so many bytes vanish, and nobody is told.
+    /// Silently drops packets larger than this many bytes (a path MTU black hole).
     Mtu(Path, u16),
-    /// Machines of different groups do not reach each other. Those that no group names are a group of their own, and all reach
-    /// the host if no group names it. Another partition before is over.
+    /// Partitions the network into groups, replacing any earlier partition. Unlisted machines form one more group. The host stays reachable
+    /// from all groups unless it is listed.
     Partition(Vec<Vec<LinkEnd>>),
-    /// The machine reaches nobody: neither machines nor the host.
+    /// Disconnects the machine from all other machines and the host.
     Isolate(u16),
-    /// The links are good again; all links without a path.
+    /// Clears the faults of the selected links, or of all links.
     Heal(Option<Path>),
 }
 
-/// All links of a rig.
+/// The state of all links of a local cluster.
 #[derive(Clone, Debug)]
 pub struct Links {
     machines: u16,
@@ -109,27 +104,25 @@ pub struct Links {
 }
 
 impl Links {
-    /// Good links between `machines` machines and the host.
+    /// Creates fault-free links between `machines` machines and the host.
     #[must_use]
     pub fn new(machines: u16) -> Self {
         Self { machines, conditions: BTreeMap::new() }
     }
 
-    /// The links that are not good, with what is wrong.
+    /// Returns the faulty links with their conditions.
     pub fn bad(&self) -> impl Iterator<Item = (LinkEnd, LinkEnd, LinkCondition)> + '_ {
         self.conditions.iter().map(|((from, to), condition)| (*from, *to, *condition))
     }
 
-    /// The changes that make good links what these are.
+    /// Returns the faults that reproduce this state from fault-free links.
     #[must_use]
     pub fn faults(&self) -> Vec<LinkFault> {
         self.bad().flat_map(|(from, to, link)| faults(from, to, &link)).collect()
     }
 
-    /// Changes links, and tells the new condition of each that has changed.
-    ///
-    /// # Errors
-    /// The rig has no such machine, a link has one end, or a rate is above 1000. Then nothing has changed.
+    /// Applies a fault and returns the changed link conditions. Fails without changes if a machine does not exist, both endpoints are
+    /// equal, or a rate exceeds 1000.
     pub fn apply(
         &mut self,
         fault: &LinkFault,
@@ -214,7 +207,7 @@ impl Links {
         let others: Vec<LinkEnd> = match path.to {
             Some(to) => {
                 self.check(to)?;
-                ensure!(to != path.from, "a link has two ends, not {to} twice");
+                ensure!(to != path.from, "a link needs two different endpoints, but both are {to}");
                 vec![to]
             }
             None => {
@@ -281,11 +274,11 @@ fn faults(from: LinkEnd, to: LinkEnd, link: &LinkCondition) -> Vec<LinkFault> {
 }
 
 fn per_mille(rate: u16) -> anyhow::Result<u16> {
-    ensure!(rate <= 1000, "at most 1000 of a thousand frames, not {rate}");
+    ensure!(rate <= 1000, "the rate must be at most 1000 per mille, not {rate}");
     Ok(rate)
 }
 
-/// A condition in an operator's words: `cut`, `100ms late`, `10% lost`.
+/// Formats a link condition for display: `cut`, `100ms late`, `10% lost`.
 #[must_use]
 pub fn describe(condition: &LinkCondition) -> String {
     let rate = |per_mille: u16, what: &str| {
@@ -325,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lead_to_machines_and_back() {
+    fn machine_names_round_trip() {
         assert_eq!("n3".parse::<LinkEnd>().expect("a machine"), N3);
         assert_eq!("host".parse::<LinkEnd>().expect("the host"), LinkEnd::Host);
         assert_eq!(N3.to_string(), "n3");
@@ -335,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_goes_both_ways_unless_it_is_said_to_go_one() {
+    fn link_cut_is_bidirectional_unless_one_way() {
         let mut links = Links::new(3);
         links.apply(&LinkFault::Cut(between(N1, N2))).expect("a cut");
         assert_eq!(cut(&links), [(N1, N2), (N2, N1)].into());
@@ -346,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_parts_groups_and_leaves_the_host_to_all() {
+    fn partition_separates_groups_and_keeps_host_reachable() {
         let mut links = Links::new(3);
         links.apply(&LinkFault::Partition(vec![vec![N1]])).expect("a partition");
         assert_eq!(cut(&links), [(N1, N2), (N2, N1), (N1, N3), (N3, N1)].into());
@@ -361,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_machine_reaches_nobody_and_the_others_do() {
+    fn isolation_affects_only_one_machine() {
         let mut links = Links::new(3);
         links.apply(&LinkFault::Isolate(2)).expect("isolated");
         for other in [N1, N2, LinkEnd::Host] {
@@ -371,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_add_up_and_healing_ends_all_of_them() {
+    fn link_faults_accumulate_until_healed() {
         let mut links = Links::new(3);
         let delay = Duration::from_millis(100);
         let slow = LinkFault::Delay { path: between(N1, N2), delay, jitter: Duration::ZERO };
@@ -387,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_can_be_done_to_good_links_again() {
+    fn exported_faults_reproduce_link_state() {
         let mut links = Links::new(2);
         let delay = Duration::from_millis(100);
         let host = Path { from: N1, to: Some(LinkEnd::Host), one_way: true };
@@ -409,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_without_an_end_leads_to_all_machines() {
+    fn path_without_destination_selects_all_machines() {
         let mut links = Links::new(4);
         let path = Path { from: N1, to: None, one_way: true };
         let changes = links.apply(&LinkFault::Loss(path, 100)).expect("a loss");
@@ -418,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_and_changes_nothing() {
+    fn invalid_link_fault_is_rejected_without_changes() {
         let mut links = Links::new(2);
         for wrong in [
             LinkFault::Cut(between(N1, N3)),
@@ -433,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_told_in_words() {
+    fn link_conditions_are_formatted_for_display() {
         let condition = LinkCondition {
             delay: Duration::from_millis(100),
             jitter: Duration::from_millis(50),

@@ -1,4 +1,4 @@
-//! Child processes that cannot outlive the rig.
+//! Child processes that are killed when their parent dies.
 
 use std::io;
 use std::process::{Command, ExitStatus};
@@ -15,11 +15,8 @@ pub struct Child {
 }
 
 impl Child {
-    /// Starts `command`. It gets its own process group, so that a Ctrl-C at the terminal reaches the rig alone and the rig
-    /// takes its children down in order; and it is killed by the kernel should the rig be killed itself.
-    ///
-    /// # Errors
-    /// The program cannot be started; the message names it.
+    /// Starts `command` in its own process group, so that Ctrl-C reaches only the parent, which stops its children in order. The kernel
+    /// kills the child if the parent is killed.
     #[allow(unsafe_code)]
     pub fn spawn(mut command: Command) -> io::Result<Self> {
         use std::os::unix::process::CommandExt as _;
@@ -46,26 +43,22 @@ impl Child {
         Ok(Self { process, pidfd })
     }
 
-    /// The process's id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// What the process prints, if it was started with a pipe for it; once.
+    /// Takes the child's stdout pipe, if it has one.
     pub fn take_stdout(&mut self) -> Option<std::process::ChildStdout> {
         self.process.stdout.take()
     }
 
-    /// What the process reads, if it was started with a pipe for it; once.
+    /// Takes the child's stdin pipe, if it has one.
     pub fn take_stdin(&mut self) -> Option<std::process::ChildStdin> {
         self.process.stdin.take()
     }
 
-    /// Waits for the end, at most for `limit`. `None`: it still runs.
-    ///
-    /// # Errors
-    /// The process cannot be waited for.
+    /// Waits up to `limit` for the process to exit. Returns `None` if it is still running.
     pub fn wait_for(&mut self, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let deadline = Instant::now() + limit;
         loop {
@@ -85,10 +78,7 @@ impl Child {
         }
     }
 
-    /// Sends it a signal.
-    ///
-    /// # Errors
-    /// It has ended.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(rustix::process::pidfd_send_signal(&self.pidfd, signal)?)
     }
@@ -108,7 +98,7 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // Killing what has ended already is no error worth a word, and there is nobody to tell.
+        // The process may have exited already, and drop cannot report errors.
         let _ = self.kill();
     }
 }
@@ -118,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_child_is_gone() {
+    fn child_is_killed_on_drop() {
         let mut command = Command::new("sleep");
         command.arg("600");
         let child = Child::spawn(command).expect("start sleep");
@@ -129,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_child_is_seen() {
+    fn child_exit_is_detected() {
         let mut command = Command::new("sh");
         command.args(["-c", "exit 7"]);
         let mut child = Child::spawn(command).expect("start sh");
@@ -138,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_named() {
+    fn spawn_error_names_missing_executable() {
         let error = Child::spawn(Command::new("/no/such/program")).expect_err("no program");
         assert!(error.to_string().contains("/no/such/program"), "{error}");
     }

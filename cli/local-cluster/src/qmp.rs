@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 
-/// QEMU answers from its main loop, at once; a host that swaps may take longer.
+/// QEMU normally responds immediately, but a swapping host can delay it.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A connection in command mode.
@@ -19,10 +19,7 @@ pub struct Qmp {
 }
 
 impl Qmp {
-    /// Connects, waiting for QEMU to make its socket, and leaves negotiation.
-    ///
-    /// # Errors
-    /// There is no QEMU behind `path`, or it does not speak QMP.
+    /// Waits for QEMU's socket, connects and completes capability negotiation.
     pub fn connect(path: &Path) -> anyhow::Result<Self> {
         let deadline = Instant::now() + ANSWER_DEADLINE;
         let stream = loop {
@@ -41,10 +38,7 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs one command and returns its result.
-    ///
-    /// # Errors
-    /// QEMU refuses (its words are in the error), or does not answer.
+    /// Runs a QMP command and returns its result, or QEMU's error.
     pub fn command(&mut self, name: &str, arguments: Value) -> anyhow::Result<Value> {
         let mut request = json!({ "execute": name, "arguments": arguments }).to_string();
         request.push('\n');
@@ -52,21 +46,18 @@ impl Qmp {
         loop {
             let mut answer = self.line()?;
             if let Some(error) = answer.pointer("/error/desc") {
-                bail!("QEMU refuses {name}: {error}");
+                bail!("QEMU rejected the command {name}: {error}");
             }
-            // Events come in between.
+            // Asynchronous events may precede the response.
             if let Some(result) = answer.get_mut("return") {
                 return Ok(result.take());
             }
         }
     }
 
-    /// When the machine began anew since it was switched on, whoever wanted it.
-    ///
-    /// # Errors
-    /// QEMU does not answer.
+    /// Returns the times of all machine resets since power-on.
     pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
-        // What has happened before the answer is said before it.
+        // QEMU delivers all earlier events before this response.
         self.command("query-status", json!({}))?;
         Ok(self.resets.clone())
     }

@@ -1,5 +1,5 @@
-//! The rig's registry: Debian's docker-registry behind TLS, with a certificate of its own authority, loaded with the images
-//! that the examples and scenarios name. The machines reach it through the mirror setting of their config.
+//! Local container registry: Debian's docker-registry with TLS from a private CA, preloaded with the images that examples and tests use.
+//! Machines use it as a registry mirror.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -21,7 +21,7 @@ pub mod signature;
 
 /// The port on the gateway by which the machines reach the registry.
 pub const GATEWAY_PORT: u16 = 5000;
-/// The registries whose images the rig's registry always serves.
+/// Upstream registries that the local registry always mirrors.
 const MIRRORED: [&str; 3] = ["docker.io", "k8s.gcr.io", "registry.k8s.io"];
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -34,28 +34,22 @@ pub struct Registry {
     address: SocketAddr,
     ca_pem: String,
     process: Option<Child>,
-    /// More registries whose images it serves.
+    /// Additional mirrored registries.
     hosts: BTreeSet<String>,
-    /// The file of those who may ask it, if not everybody may.
+    /// The htpasswd file, if authentication is required.
     users: Option<PathBuf>,
 }
 
 impl Registry {
-    /// Starts a registry with its certificates and data in `folder`, and loads it with the rig's images. Packages are kept in `cache`.
-    /// Its certificate names `gateway`.
-    ///
-    /// # Errors
-    /// A Debian package cannot be had, or the registry does not start; its words are in the error.
+    /// Starts a registry with its certificates and data in `folder`, and pushes the default images. Packages are cached in `cache`. The
+    /// certificate is valid for `gateway`.
     pub fn start(cache: &Path, folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<Self> {
         let registry = Self::open(cache, folder, gateway, None)?;
         registry.load()?;
         Ok(registry)
     }
 
-    /// Starts one that serves what others load into `folder`, but only to the users of a file as `htpasswd -B` writes it.
-    ///
-    /// # Errors
-    /// As of [`Registry::start`].
+    /// Starts a registry that serves the existing data in `folder`, only to the users in an `htpasswd -B` file.
     pub fn start_private(
         cache: &Path,
         folder: &Path,
@@ -84,26 +78,26 @@ impl Registry {
             hosts: MIRRORED.map(str::to_owned).into(),
             users,
         };
-        // None, if no archive was ever loaded.
+        // The file does not exist until an archive is pushed.
         let more = std::fs::read_to_string(registry.hosts_file()).unwrap_or_default();
         registry.hosts.extend(more.lines().map(str::to_owned));
         registry.switch_on()?;
         Ok(registry)
     }
 
-    /// Where it listens on the host.
+    /// Returns the registry's address on the host.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// PEM of the authority that signed its certificate.
+    /// Returns the registry's CA certificate in PEM.
     #[must_use]
     pub fn ca_pem(&self) -> &str {
         &self.ca_pem
     }
 
-    /// The `registries` of a machine config that leads here.
+    /// Returns the machine config `registries` section that points to this registry.
     #[must_use]
     pub fn mirrors(&self) -> Vec<document::Registry> {
         let mirror = document::Mirror {
@@ -119,15 +113,12 @@ impl Registry {
         self.hosts.iter().map(registry).collect()
     }
 
-    /// Kills it, as a fault: its port then refuses connections.
+    /// Kills the registry, so that its port refuses connections.
     pub fn switch_off(&mut self) {
         self.process = None;
     }
 
-    /// Starts it again on the same port with the same data.
-    ///
-    /// # Errors
-    /// It does not start.
+    /// Restarts the registry with the same port and data.
     pub fn switch_on(&mut self) -> anyhow::Result<()> {
         let program = debian::unpack(&self.cache, "docker-registry", &["docker-registry"])?;
         let config = self.own_file("yml");
@@ -148,21 +139,21 @@ impl Registry {
         while !https.get("/v2/").is_ok_and(|answer| answer.status == up) {
             if process.wait_for(Duration::from_millis(20))?.is_some() || Instant::now() > deadline {
                 let said = std::fs::read_to_string(&said).unwrap_or_default();
-                bail!("the registry does not start: {}", said.trim());
+                bail!("the local registry failed to start: {}", said.trim());
             }
         }
         self.process = Some(process);
         Ok(())
     }
 
-    /// A file of this registry alone: others may run on the same data, under other ports.
+    /// Returns a per-instance file path. Several instances may share the data on different ports.
     fn own_file(&self, extension: &str) -> PathBuf {
         self.folder.join(format!("{}.{extension}", self.address.port()))
     }
 
     fn configuration(&self) -> String {
         let path = |name: &str| self.folder.join(name).display().to_string();
-        // JSON is YAML, and quotes paths rightly.
+        // JSON is valid YAML and quotes paths correctly.
         let mut configuration = serde_json::json!({
             "version": 0.1,
             "log": { "level": "warn" },
@@ -179,13 +170,10 @@ impl Registry {
         configuration.to_string()
     }
 
-    /// Loads an image, whatever its tags have meant before.
-    ///
-    /// # Errors
-    /// It cannot be made, or the registry does not take it.
+    /// Pushes an image, overwriting its tags.
     pub fn push(&self, image: &content::Image) -> anyhow::Result<()> {
         let layouts = self.cache.join("images");
-        // Layouts are shared by all registries of a cache, the data by all of a folder.
+        // Other registry instances share both the data directory and the cached layouts.
         let _alone = (debian::alone(&self.folder)?, debian::alone(&layouts)?);
         let layout = layouts.join(image.name);
         image.write_layout(&layout)?;
@@ -193,11 +181,7 @@ impl Registry {
         image.tags.iter().try_for_each(|tag| self.copy(&source, image.name, tag))
     }
 
-    /// Loads the images of a file, and serves them to machines whose config is written afterwards: by their names, whatever
-    /// registry these say.
-    ///
-    /// # Errors
-    /// It is no image archive, or the registry does not take an image.
+    /// Pushes the images of an archive. Machine configs written afterwards mirror the registries in the image names.
     pub fn push_archive(&mut self, file: &Path) -> anyhow::Result<()> {
         let _alone = debian::alone(&self.folder)?;
         for archive::ArchivedImage { source, name } in archive::images(file)? {
@@ -209,12 +193,12 @@ impl Registry {
         std::fs::write(&file, hosts.join("\n")).with_context(|| file.display().to_string())
     }
 
-    /// The registries whose images are in the data, for those who start on it later.
+    /// The file that records the mirrored registries for later instances.
     fn hosts_file(&self) -> PathBuf {
         self.folder.join("hosts")
     }
 
-    /// `source` in skopeo's words.
+    /// Pushes `source`, which is a skopeo image reference.
     fn copy(&self, source: &str, repository: &str, tag: &str) -> anyhow::Result<()> {
         let mut copy = Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"])
@@ -223,17 +207,14 @@ impl Registry {
         debian::run(copy).with_context(|| format!("push {repository}:{tag}")).map(drop)
     }
 
-    /// The files of a repository's blobs, by digest: what a fault may damage.
-    ///
-    /// # Errors
-    /// There is no such repository.
+    /// Returns a repository's blob files by digest, so that tests can corrupt them.
     pub fn blobs(&self, repository: &str) -> anyhow::Result<BTreeMap<String, PathBuf>> {
         let root = self.folder.join("data/docker/registry/v2");
         let links = root.join("repositories").join(repository).join("_layers/sha256");
         let mut blobs = BTreeMap::new();
         for entry in std::fs::read_dir(&links).with_context(|| links.display().to_string())? {
             let digits = entry?.file_name().to_string_lossy().into_owned();
-            let start = digits.get(..2).context("a digest is longer than that")?;
+            let start = digits.get(..2).context("the blob digest is too short")?;
             let file = root.join("blobs/sha256").join(start).join(&digits).join("data");
             blobs.insert(format!("sha256:{digits}"), file);
         }
@@ -262,7 +243,7 @@ impl Drop for Registry {
     }
 }
 
-/// PEM of the authority of the registry in `folder`. It, the registry's certificate and its key are made once per folder.
+/// Returns the registry CA in PEM. The CA, serving certificate and key are generated once per directory.
 pub(crate) fn authority(folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<String> {
     let _alone = debian::alone(folder)?;
     let authority_file = folder.join("ca.crt");
@@ -282,7 +263,7 @@ pub(crate) fn authority(folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<Stri
     let certificate = certificate.signed_by(&key, &Issuer::new(authority, &authority_key))?;
     std::fs::write(folder.join("registry.key"), key.serialize_pem())?;
     std::fs::write(folder.join("registry.crt"), certificate.pem())?;
-    // Last: its presence says that the others are whole.
+    // Written last, because this file marks the others as complete.
     std::fs::write(&authority_file, &authority_pem)?;
     Ok(authority_pem)
 }

@@ -1,16 +1,16 @@
-//! A running cluster as a folder, from which it goes on as often as wanted, also twice at a time.
+//! Snapshots of a running QEMU cluster, which can be restored repeatedly and concurrently.
 //!
-//! [`Snapshot::save`] pauses all machines, writes them and what the rig knows of them, and lets them go on. [`Snapshot::load`]
-//! makes a cluster of its own, with its own disks, sockets and ports of the host. Its machines go on where they were; what they
-//! notice is that their connections with the host are gone, and that it is later, once they ask for the time.
+//! [`Snapshot::save`] pauses all machines, saves them with the cluster's state, and resumes them. [`Snapshot::load`] creates an independent
+//! cluster with its own disks, sockets and host ports. Restored machines lose their connections to the host, and see the clock jump at
+//! their next NTP poll.
 //!
 //! ```text
-//! snapshot.json                   what it needs, and what the rig knew
-//! token, admin.key, machine.yaml  as in the cluster's folder, and so on
-//! machines/n1/                    memory.zst, and as in the machine's folder: disk.raw, console.log …
+//! snapshot.json                   host requirements and cluster state
+//! token, admin.key, machine.yaml  copied from the cluster directory
+//! machines/n1/                    memory.zst, disk.raw, console.log, ...
 //! ```
 //!
-//! Deliberately not in it: frames that were under way, and what the registry holds, which all clusters share.
+//! In-flight frames and the shared registry's contents are not saved.
 
 use std::fs::Permissions;
 use std::net::Ipv4Addr;
@@ -41,7 +41,7 @@ const RECORD: &str = "snapshot.json";
 const CONFIG: &str = "machine.yaml";
 const MEMORY: &str = "memory.zst";
 const DISK: &str = "disk.raw";
-/// What else a machine's folder may hold that it needs to go on, or to boot again.
+/// Optional machine files that are needed to resume or reboot.
 const MACHINE_FILES: [&str; 3] = ["console.log", CONFIG, UEFI_VARIABLES];
 
 /// A saved cluster.
@@ -56,7 +56,7 @@ pub struct Snapshot {
 struct Record {
     needs: HostRequirements,
     hardware: Hardware,
-    /// By the rig's clock.
+    /// The save time, by the cluster's clock.
     saved_at: Timestamp,
     #[serde(default)]
     wiring: Topology,
@@ -66,7 +66,7 @@ struct Record {
     machines: Vec<Machine>,
 }
 
-/// What each machine is made of.
+/// The hardware configuration of each machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Hardware {
@@ -91,26 +91,26 @@ enum Power {
     On,
 }
 
-/// Where and how a snapshot goes on.
+/// Options for restoring a snapshot.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// Of the new cluster, whose name must be free.
+    /// The layout of the new cluster, whose name must be unused.
     pub layout: Layout,
     /// The image that the machines have booted.
     pub image: PathBuf,
     /// More host ports that the machines may reach on [`GATEWAY`].
     pub outside: Vec<OutsidePort>,
-    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    /// Outbound connectivity through the host. By default the cluster is offline.
     pub outbound: Option<Outbound>,
     /// The host port of the cluster's API (0: any free one).
     pub api_port: u16,
-    /// Whether the rig's time goes on from when the snapshot was saved. Otherwise it is the host's, and the machines' clocks jump
-    /// when they next ask, within a minute.
+    /// Whether the cluster's time continues from the save time. Otherwise it is the host's time, and machine clocks jump at their next NTP
+    /// poll, within a minute.
     pub keep_time: bool,
 }
 
 impl LoadOptions {
-    /// A cluster in the host's time, on any free port.
+    /// Default options: the host's time and any free API port.
     #[must_use]
     pub fn new(layout: Layout, image: PathBuf) -> Self {
         Self { layout, image, outside: Vec::new(), outbound: None, api_port: 0, keep_time: false }
@@ -118,17 +118,14 @@ impl LoadOptions {
 }
 
 impl Snapshot {
-    /// Saves a cluster to `folder`, which must not exist. The machines are paused meanwhile, for some seconds.
-    ///
-    /// # Errors
-    /// The cluster has disks that cannot be saved, QEMU fails, or there is no room. Then there is no folder, and the machines go
-    /// on.
+    /// Saves a cluster to `folder`, which must not exist. The machines pause for a few seconds. On failure no directory remains and the
+    /// machines resume.
     pub fn save(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<Self> {
         cluster.require_qemu("snapshots")?;
         ensure!(!folder.exists(), "{} exists already", folder.display());
-        let parent = folder.parent().context("a snapshot's folder has a name")?;
+        let parent = folder.parent().context("the snapshot path has no parent directory")?;
         std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
-        // Complete, or not there; and the machines' keys are in it.
+        // A private temporary directory makes the snapshot atomic and protects the machines' keys.
         let partial = tempfile::Builder::new()
             .prefix(".saving-")
             .permissions(Permissions::from_mode(0o700))
@@ -137,7 +134,7 @@ impl Snapshot {
         running.retain(|index| !cluster.machine(*index).is_paused());
         let paused = running.iter().try_for_each(|index| cluster.machine(*index).pause());
         let written = paused.and_then(|()| write(cluster, &running, partial.path()));
-        // All of them, also when one has died.
+        // Try to resume every machine, even if one has died.
         let resumed: Vec<_> = running.iter().map(|it| cluster.machine(*it).resume()).collect();
         written.context("save the cluster")?;
         resumed.into_iter().collect::<anyhow::Result<()>>()?;
@@ -145,19 +142,16 @@ impl Snapshot {
         Self::open(folder)
     }
 
-    /// The snapshot in `folder`.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Opens the snapshot in `folder`.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         let path = folder.join(RECORD);
-        let context = || format!("{} is no snapshot of this rig", folder.display());
+        let context = || format!("{} is not a valid cluster snapshot", folder.display());
         let text = std::fs::read_to_string(&path).with_context(context)?;
         let record = serde_json::from_str(&text).with_context(context)?;
         Ok(Self { folder: folder.to_owned(), record })
     }
 
-    /// How many machines it has.
+    /// Returns the number of machines in the snapshot.
     #[must_use]
     pub fn machines(&self) -> usize {
         self.record.machines.len()
@@ -169,32 +163,23 @@ impl Snapshot {
         self.record.online
     }
 
-    /// When it was saved, by its rig's clock.
+    /// Returns the save time, by the saved cluster's clock.
     #[must_use]
     pub fn saved_at(&self) -> Timestamp {
         self.record.saved_at
     }
 
-    /// What it takes on the host's disk.
-    ///
-    /// # Errors
-    /// A file of it cannot be read.
+    /// Returns the snapshot's disk usage on the host.
     pub fn size_bytes(&self) -> anyhow::Result<u64> {
         size_bytes(&self.folder).with_context(|| self.folder.display().to_string())
     }
 
-    /// Refuses what would not work: another image, another QEMU, another processor, another registry.
-    ///
-    /// # Errors
-    /// Says which.
+    /// Checks that the OS image, QEMU version, CPU model and registry match the snapshot.
     pub fn check(&self, options: &LoadOptions) -> anyhow::Result<()> {
         self.record.needs.check(options).with_context(|| format!("load {}", self.folder.display()))
     }
 
-    /// Makes a cluster that goes on from here.
-    ///
-    /// # Errors
-    /// There is a cluster of that name, the snapshot does not fit ([`Self::check`]), or QEMU does not take it.
+    /// Restores the snapshot as a new cluster. Fails if the name is in use or [`Self::check`] fails.
     pub fn load(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
         let layout = &options.layout;
         let name = layout.name();
@@ -205,7 +190,7 @@ impl Snapshot {
         self.check(options)?;
         let loaded = self.copy_to(layout).and_then(|()| self.go_on(options));
         if loaded.is_err() {
-            // What is half there would be in the way of the next attempt.
+            // A partially restored cluster would block the next attempt.
             let _ = std::fs::remove_file(layout.machine_config());
             let _ = std::fs::remove_dir_all(layout.cluster().join("machines"));
         }
@@ -228,7 +213,7 @@ impl Snapshot {
         cluster.set_addresses(self.record.machines.iter().map(|it| it.address).collect())?;
         let powers: Vec<Power> = self.record.machines.iter().map(|it| it.power).collect();
         let on = |power: &Power| *power != Power::Off;
-        // By this thread, with which they would die.
+        // Start QEMU on this thread, because a child dies with the thread that spawned it.
         for (vm, _) in cluster.machines().iter_mut().zip(&powers).filter(|it| on(it.1)) {
             vm.start_frozen()?;
         }
@@ -246,7 +231,7 @@ impl Snapshot {
         Ok(cluster)
     }
 
-    /// The cluster with all machines off.
+    /// Creates the cluster with all machines powered off.
     fn assemble(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
         let (layout, hardware, needs) =
             (&options.layout, &self.record.hardware, &self.record.needs);
@@ -263,7 +248,7 @@ impl Snapshot {
             native: None,
             image: OsImage::open(&options.image)?,
             credentials: Credentials::open(&layout.cluster())?,
-            accelerator: (needs.accelerator, "as the snapshot".to_owned()),
+            accelerator: (needs.accelerator, "same as the snapshot".to_owned()),
             registry,
             configs: (0..machines).map(config).collect(),
         };
@@ -287,10 +272,7 @@ impl Snapshot {
     }
 }
 
-/// All snapshots in a folder, by name; those that cannot be read, too.
-///
-/// # Errors
-/// The folder cannot be read.
+/// Lists the snapshots in a directory by name, including unreadable ones.
 pub fn list(folder: &Path) -> anyhow::Result<Vec<(String, anyhow::Result<Snapshot>)>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -308,7 +290,7 @@ pub fn list(folder: &Path) -> anyhow::Result<Vec<(String, anyhow::Result<Snapsho
     Ok(found)
 }
 
-/// Writes a cluster whose machines are paused; those of `running` will go on.
+/// Saves a paused cluster. The machines in `running` resume after a restore.
 fn write(cluster: &mut Cluster, running: &[u16], folder: &Path) -> anyhow::Result<()> {
     let record = Record::of(cluster, running)?;
     let layout = cluster.layout().clone();
@@ -350,11 +332,11 @@ impl Record {
 }
 
 impl Hardware {
-    /// All machines of a cluster are made of the same.
+    /// Reads one machine's hardware configuration, which all machines of a cluster share.
     fn of(vm: &Vm) -> anyhow::Result<Self> {
         let options = vm.options();
         if options.volatile_cache || !options.extra_disks.is_empty() {
-            bail!("disks with a volatile cache, and more than one of a machine, cannot be saved");
+            bail!("cannot snapshot a machine with a volatile disk cache or extra disks");
         }
         Ok(Self {
             memory_mebibytes: options.memory_mebibytes,
@@ -382,7 +364,7 @@ fn copy(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
     std::fs::copy(&from, to).with_context(|| from.display().to_string()).map(drop)
 }
 
-/// Does `work` for all at the same time.
+/// Runs `work` on all items in parallel.
 fn together<T: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> anyhow::Result<()> + Sync,
@@ -391,7 +373,7 @@ fn together<T: Send>(
     std::thread::scope(|scope| {
         let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
         let results = threads.into_iter().map(|it| {
-            it.join().unwrap_or_else(|_| bail!("a thread panicked, and its words are above"))
+            it.join().unwrap_or_else(|_| bail!("a worker thread panicked; see the message above"))
         });
         results.collect()
     })

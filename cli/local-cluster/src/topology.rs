@@ -1,5 +1,5 @@
-//! On which subnets a rig's machines are. The LAN is 10.77.0.0/24, further subnets are 10.77.1.0/24 and so on, and a machine has
-//! the same last number on any of them. What is between them is [`podium_switch::router`].
+//! Subnet topology of a local cluster. The LAN is 10.77.0.0/24 and further subnets are 10.77.1.0/24 and so on. A machine has the same last
+//! octet on any subnet. [`podium_switch::router`] connects them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,23 +14,23 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::machine_address;
 use crate::links::{machine_name, parse_machine};
 
-/// How machines are connected; by default all to the LAN, with IPv4 alone.
+/// The network topology. By default all machines are on the LAN, with IPv4 only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Topology {
-    /// Those beside the LAN, which has all other machines.
+    /// Additional subnets. Unlisted machines are on the LAN.
     pub subnets: Vec<Subnet>,
     /// Whether the router advertises a prefix of IPv6 on each subnet that is not behind NAT.
     pub ipv6: bool,
 }
 
-/// Machines that share a wire. Written as their names, with commas.
+/// The machines of one subnet, written as comma-separated names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Subnet {
-    /// From 0.
+    /// Zero-based machine indices.
     pub machines: Vec<u16>,
-    /// Whether the router translates their addresses, and lets only answers in.
+    /// Whether the subnet is behind NAT, which admits only replies.
     pub nat: bool,
 }
 
@@ -42,7 +42,7 @@ impl Topology {
         Ipv4Addr::new(a, b, self.subnet_of(machine).map_or(lan, |(number, _)| number), last)
     }
 
-    /// Refuses what cannot be wired for so many machines.
+    /// Validates the topology for this number of machines.
     pub(crate) fn check(&self, machines: u16) -> anyhow::Result<()> {
         let mut wired = BTreeSet::new();
         for machine in self.subnets.iter().flat_map(|subnet| &subnet.machines) {
@@ -61,13 +61,13 @@ impl Topology {
         Routing { ipv6: self.ipv6, translated: translated.map(|(number, _)| number).collect() }
     }
 
-    /// Whom the config has to name, because calls to everybody end at a router.
+    /// Returns the static peers for the machine config, because discovery broadcasts do not cross routers.
     pub(crate) fn peers(&self, machines: u16) -> Vec<String> {
         let named = (0..machines).filter(|it| !self.subnets.is_empty() && !self.hides(*it));
         named.map(|it| self.address(it).to_string()).collect()
     }
 
-    /// Has the config of a machine behind NAT say so: it forms no cluster, and nobody is to call it.
+    /// Configures a machine behind NAT as join-only and unreachable for inbound connections.
     pub(crate) fn adjust(&self, machine: u16, config: &mut Document) {
         if self.hides(machine) {
             config.cluster.expect = Some(0);
@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn the_config_names_who_can_be_called() {
+    fn static_peers_list_reachable_machines() {
         let peers = wiring("n2,n3", "n4").peers(4);
         assert_eq!(peers, ["10.77.0.10", "10.77.1.11", "10.77.1.12"]);
         assert!(Topology::default().peers(4).is_empty());
     }
 
     #[test]
-    fn a_machine_is_there_and_on_one_subnet() {
+    fn topology_rejects_unknown_and_duplicate_machines() {
         let refusal = |wiring: Topology| wiring.check(3).expect_err("refused").to_string();
         assert_eq!(refusal(wiring("n2", "n2")), "n2 is on two subnets");
         assert_eq!(refusal(wiring("n2", "n4")), "there is no n4: this cluster has 3 machines");

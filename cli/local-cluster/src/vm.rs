@@ -35,15 +35,12 @@ pub use hardware::{Board, Bus, Netboot, Serial};
 const QEMU: &str = "qemu-system-x86_64";
 /// Drive options for one byte a second, after a burst that covers the sectors read before the kernel starts.
 const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
-/// Those of a firmware that has never run.
+/// The template for fresh UEFI variables.
 const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
-/// What a machine's firmware remembers, in the machine's folder.
+/// File name of the UEFI variable store in a machine's directory.
 pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
 
-/// QEMU's name and version, as it says it.
-///
-/// # Errors
-/// QEMU is not installed.
+/// Returns QEMU's version line.
 pub fn qemu_version() -> anyhow::Result<String> {
     let mut command = Command::new(QEMU);
     command.arg("--version");
@@ -51,46 +48,44 @@ pub fn qemu_version() -> anyhow::Result<String> {
     Ok(said.lines().next().unwrap_or_default().to_owned())
 }
 
-/// What one machine is made of.
+/// The configuration of one machine.
 #[derive(Clone, Debug)]
 pub struct VmOptions {
-    /// From 0; decides card and address.
+    /// Zero-based index, which determines the MAC and IP addresses.
     pub index: u16,
     /// Memory in MiB.
     pub memory_mebibytes: u32,
-    /// Virtual processors.
+    /// The number of vCPUs.
     pub processors: u32,
-    /// The disk's size in MiB. It is sparse: only what the machine writes takes room on the host.
+    /// The size of the sparse disk file, in MiB.
     pub disk_mebibytes: u64,
-    /// How it is run.
     pub accelerator: Accelerator,
-    /// How it boots.
     pub firmware: Firmware,
     /// The machine config's file.
     pub config: PathBuf,
-    /// Words appended to the image's kernel command line; direct boot only.
+    /// Extra kernel parameters; direct boot only.
     pub extra_command_line: String,
-    /// More raw disks, by path, after the machine's own.
+    /// Additional raw disks, attached after the system disk.
     pub extra_disks: Vec<PathBuf>,
-    /// QEMU's `-rtc base=`, for wrong clocks; the rig's time if left out.
+    /// QEMU's `-rtc base=`, for clock faults. Defaults to the cluster's time.
     pub clock: Option<String>,
     /// Whether the machine's own disk has a write cache that a power cut empties ([`crate::write_cache`]).
     pub volatile_cache: bool,
-    /// Whether the machine keeps what its kernel said before a panic (ACPI's ERST, as servers have it).
+    /// Whether kernel logs survive a panic, through ACPI ERST as on servers.
     pub panic_store: bool,
 }
 
-/// A machine: its disk outlives its process.
+/// A machine of a local cluster. Its disk persists across power cycles.
 #[derive(Debug)]
 pub struct Vm {
-    /// What is plugged into it when it is switched on next.
+    /// The virtual hardware for the next power-on.
     pub board: Board,
     options: VmOptions,
     image: OsImage,
     folder: PathBuf,
     sockets: PathBuf,
     running: Option<QemuProcess>,
-    /// Replaces QEMU.
+    /// Set if the machine runs natively instead of in QEMU.
     native: Option<native::Machine>,
     boots: u32,
     time_offset_milliseconds: i64,
@@ -106,11 +101,8 @@ struct QemuProcess {
 }
 
 impl Vm {
-    /// A machine whose disk and logs are in `folder`, and whose sockets (short paths) are in `sockets`. Makes its disk if
-    /// there is none: blank for direct boot, the image's for UEFI.
-    ///
-    /// # Errors
-    /// The disk cannot be made.
+    /// Creates a machine with its disk and logs in `folder` and its sockets in `sockets`, which must be a short path. A missing disk is
+    /// created: blank for direct boot, or from the image for UEFI.
     pub fn new(
         options: VmOptions,
         image: OsImage,
@@ -131,7 +123,7 @@ impl Vm {
             product_name: None,
         };
         if !vm.disk().exists() {
-            vm.blank_disk().with_context(|| format!("make {}", vm.disk().display()))?;
+            vm.blank_disk().with_context(|| format!("create {}", vm.disk().display()))?;
         }
         Ok(vm)
     }
@@ -143,18 +135,16 @@ impl Vm {
         Ok(())
     }
 
-    /// What it is made of.
     #[must_use]
     pub fn options(&self) -> &VmOptions {
         &self.options
     }
 
-    /// What it boots.
     pub(crate) fn image(&self) -> &OsImage {
         &self.image
     }
 
-    /// The machine's end of the switch.
+    /// Returns the configuration of the machine's switch port.
     #[must_use]
     pub fn port(&self, address: Ipv4Addr) -> PortConfig {
         PortConfig {
@@ -172,7 +162,7 @@ impl Vm {
         self.folder.join("disk.raw")
     }
 
-    /// The disk as it was when the machine was switched on, and all that was written to it since; with a volatile cache only.
+    /// Path of the disk copy taken at power-on, onto which the write log is replayed. Used only with a volatile cache.
     fn durable(&self) -> PathBuf {
         self.folder.join("disk.durable.raw")
     }
@@ -181,7 +171,7 @@ impl Vm {
         self.folder.join("disk.log")
     }
 
-    /// What the machine has printed on its serial console since it was last switched on.
+    /// Path of the serial console log since the last power-on.
     #[must_use]
     pub fn console(&self) -> PathBuf {
         self.folder.join("console.log")
@@ -207,10 +197,7 @@ impl Vm {
         running.qmp.command("block_set_io_throttle", unlimited).map(drop)
     }
 
-    /// Replaces the disk by a blank one, as a technician would. The machine must be off.
-    ///
-    /// # Errors
-    /// The machine runs, or the disk cannot be made.
+    /// Replaces the disk with a blank one. The machine must be off.
     pub fn blank_disk(&mut self) -> anyhow::Result<()> {
         if self.is_on() {
             bail!("{} is on", self.name());
@@ -231,34 +218,24 @@ impl Vm {
         Ok(())
     }
 
-    /// More words for the kernel, when it is next booted directly.
+    /// Appends kernel parameters for the next direct boot.
     pub fn add_to_command_line(&mut self, words: &str) {
         self.options.extra_command_line += &format!(" {words}");
     }
 
-    /// Gives it a disk of zeroes, whatever it boots by.
-    ///
-    /// # Errors
-    /// As of [`Vm::blank_disk`].
+    /// Replaces the disk with an all-zero one, regardless of the boot method. The machine must be off.
     pub fn empty_disk(&mut self) -> anyhow::Result<()> {
         self.blank_disk()?;
         Ok(std::fs::File::create(self.disk())?.set_len(self.options.disk_mebibytes << 20)?)
     }
 
-    /// Writes what its screen shows, as PNG.
-    ///
-    /// # Errors
-    /// It is off, or has no screen.
+    /// Saves a PNG screenshot. The machine must be running and have a display.
     pub fn photograph(&mut self, file: &Path) -> anyhow::Result<()> {
         let running = self.running.as_mut().context("the machine is off")?;
         running.qmp.command("screendump", json!({"filename": file, "format": "png"})).map(drop)
     }
 
-    /// Flips a bit of every place on the disk where `marker` stands, as a bad sector would, and tells how many there were.
-    /// The machine must be off.
-    ///
-    /// # Errors
-    /// The machine runs, or the disk cannot be read or written.
+    /// Simulates bad sectors by flipping a bit in every occurrence of `marker`, and returns their number. The machine must be off.
     pub fn flip_bits(&mut self, marker: &[u8]) -> anyhow::Result<usize> {
         if self.is_on() {
             bail!("{} is on", self.name());
@@ -267,10 +244,7 @@ impl Vm {
         flip_bits(&disk, marker).with_context(|| disk.display().to_string())
     }
 
-    /// Switches the machine on.
-    ///
-    /// # Errors
-    /// It is on already, or QEMU does not start; QEMU's words are in the error.
+    /// Powers the machine on. Fails if it is already on or QEMU does not start.
     pub fn power_on(&mut self) -> anyhow::Result<()> {
         if self.is_on() {
             bail!("{} is on already", self.name());
@@ -293,11 +267,11 @@ impl Vm {
     }
 
     fn start(&mut self, mut command: Command) -> anyhow::Result<()> {
-        // It may have switched itself off.
+        // The guest may have powered itself off.
         self.running = None;
         self.boots += 1;
         command.stdout(Stdio::null()).stderr(std::fs::File::create(self.complaints())?);
-        // A socket that a killed QEMU left would be taken for a live one.
+        // Remove any stale socket of a killed QEMU.
         let _ = std::fs::remove_file(self.socket("qmp"));
         let _ = std::fs::remove_file(self.socket("guest"));
         let _tpm = self.board.start_tpm(&self.socket("tpm"))?;
@@ -312,7 +286,7 @@ impl Vm {
         Ok(())
     }
 
-    /// QEMU's words.
+    /// Path of QEMU's own log.
     fn complaints(&self) -> PathBuf {
         self.folder.join("qemu.log")
     }
@@ -322,10 +296,7 @@ impl Vm {
         error.context(format!("start QEMU: {}", said.trim()))
     }
 
-    /// Cuts the power: no flush, no goodbye. Nothing happens to a machine that is off.
-    ///
-    /// # Errors
-    /// QEMU cannot be killed.
+    /// Cuts the power without flushing. Has no effect if the machine is off.
     pub fn cut_power(&mut self) -> anyhow::Result<()> {
         if let Some(native) = &mut self.native {
             return native.cut_power();
@@ -336,10 +307,7 @@ impl Vm {
         }
     }
 
-    /// Cuts the power of a machine whose disk has a volatile cache; `chance` decides what of the cache is lost.
-    ///
-    /// # Errors
-    /// The machine is off or its disk has no such cache, QEMU cannot be killed, or the disk cannot be made.
+    /// Cuts the power of a running machine with a volatile disk cache. `chance` selects the unflushed writes that are lost.
     pub fn cut_power_and_cache(&mut self, chance: &mut Rng) -> anyhow::Result<LostWrites> {
         if !self.options.volatile_cache || self.running.is_none() {
             bail!("{} is off or its disk has no volatile cache", self.name());
@@ -350,29 +318,19 @@ impl Vm {
         Ok(lost)
     }
 
-    /// All that was written to the disk since the machine was switched on.
-    ///
-    /// # Errors
-    /// The disk has no volatile cache, and so no such log.
+    /// Returns the log of disk writes since power-on. Requires a volatile cache.
     pub fn writes(&self) -> anyhow::Result<WriteLog> {
         WriteLog::open(&self.write_log())
     }
 
-    /// Cuts the power of a machine whose disk has a volatile cache, and moves away the disk as it was when the machine was switched on,
-    /// and the log of all that was written to it since.
-    ///
-    /// # Errors
-    /// There is no such cache, QEMU cannot be killed, or the files not be moved.
+    /// Cuts the power, then moves the power-on copy of the disk to `disk` and the write log to `log`. Requires a volatile cache.
     pub fn take_writes(&mut self, disk: &Path, log: &Path) -> anyhow::Result<()> {
         self.cut_power()?;
         std::fs::rename(self.durable(), disk)?;
         Ok(std::fs::rename(self.write_log(), log)?)
     }
 
-    /// Presses the power button and waits until the machine is off. `false`: it still ran at `limit`.
-    ///
-    /// # Errors
-    /// QEMU does not answer.
+    /// Presses the power button and waits for power-off. Returns `false` on timeout.
     pub fn shut_down(&mut self, limit: Duration) -> anyhow::Result<bool> {
         if let Some(native) = &self.native {
             return native.shut_down(limit);
@@ -386,10 +344,7 @@ impl Vm {
         Ok(true)
     }
 
-    /// Waits until the machine switches itself off. `false`: it still ran at `limit`.
-    ///
-    /// # Errors
-    /// QEMU cannot be waited for.
+    /// Waits until the guest powers off. Returns `false` on timeout.
     pub fn wait_off(&mut self, limit: Duration) -> anyhow::Result<bool> {
         if let Some(native) = &self.native {
             return Ok(native.wait_off(limit));
@@ -402,7 +357,7 @@ impl Vm {
         Ok(true)
     }
 
-    /// Stops QEMU itself in whatever it is doing, or lets it go on.
+    /// Suspends or continues the QEMU process itself.
     pub fn halt(&self, is_halted: bool) -> anyhow::Result<()> {
         if let Some(native) = &self.native {
             return native.set_paused(is_halted);
@@ -411,10 +366,7 @@ impl Vm {
         Ok(running.process.signal(if is_halted { Signal::STOP } else { Signal::CONT })?)
     }
 
-    /// Stops the machine's processors; the world goes on without it. QEMU flushes its disks then: a cut behind this loses nothing.
-    ///
-    /// # Errors
-    /// The machine is off, or QEMU does not answer.
+    /// Pauses the machine's CPUs. QEMU flushes the disks, so a following power cut loses no writes.
     pub fn pause(&mut self) -> anyhow::Result<()> {
         if let Some(native) = &self.native {
             return native.set_paused(true);
@@ -422,10 +374,7 @@ impl Vm {
         self.qmp("stop", true)
     }
 
-    /// Lets a paused machine go on.
-    ///
-    /// # Errors
-    /// The machine is off, or QEMU does not answer.
+    /// Resumes a paused machine.
     pub fn resume(&mut self) -> anyhow::Result<()> {
         if let Some(native) = &self.native {
             return native.set_paused(false);
@@ -433,7 +382,6 @@ impl Vm {
         self.qmp("cont", false)
     }
 
-    /// Whether it is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         if let Some(native) = &self.native {
@@ -442,8 +390,7 @@ impl Vm {
         self.running.as_ref().is_some_and(|running| running.paused)
     }
 
-    /// What the machine's hardware clock says when it is switched on next: `YYYY-MM-DD` or `YYYY-MM-DDTHH:MM:SS` in UTC, or the
-    /// rig's time.
+    /// Sets the hardware clock for the next power-on: `YYYY-MM-DD` or `YYYY-MM-DDTHH:MM:SS` in UTC. `None` uses the cluster's time.
     pub fn set_clock(&mut self, clock: Option<String>) {
         self.options.clock = clock;
     }
@@ -453,7 +400,7 @@ impl Vm {
         self.product_name = Some(name);
     }
 
-    /// How far the rig's time is from the host's.
+    /// Sets the offset of the cluster's time from the host clock.
     pub(crate) fn set_time(&mut self, offset_milliseconds: i64) {
         self.time_offset_milliseconds = offset_milliseconds;
     }
@@ -467,7 +414,7 @@ impl Vm {
         Some(time.strftime("%Y-%m-%dT%H:%M:%S").to_string())
     }
 
-    /// Whether the machine's process lives.
+    /// Returns whether the machine is running.
     #[must_use]
     pub fn is_on(&mut self) -> bool {
         if let Some(native) = &self.native {
@@ -477,16 +424,13 @@ impl Vm {
         !matches!(running.process.wait_for(Duration::ZERO), Ok(Some(_)))
     }
 
-    /// How often it has been switched on by this rig.
+    /// Returns how often this process has powered the machine on.
     #[must_use]
     pub fn boots(&self) -> u32 {
         self.boots
     }
 
-    /// When it began anew since it was switched on, whoever wanted it.
-    ///
-    /// # Errors
-    /// It is off, or QEMU does not answer.
+    /// Returns the times of all resets since power-on.
     pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
         if let Some(native) = &self.native {
             return Ok(native.reboots());
@@ -522,11 +466,11 @@ impl Vm {
     fn qemu(&self) -> anyhow::Result<Command> {
         let mut command = Command::new(QEMU);
         command.args(self.arguments());
-        // It costs the host all of the machine's memory, so only those have it that are made to change versions.
+        // Wiping commits all guest memory on the host, so only UEFI machines, which reboot for upgrades, do it.
         if (self.options.firmware, self.options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
             let file = self.folder.join("eraser");
             std::fs::write(&file, memory_wipe::program(self.options.memory_mebibytes))
-                .context("write the machine's eraser")?;
+                .context("write the memory wipe image")?;
             command.arg("-device").arg(format!("loader,file={}", file.display()));
         }
         Ok(command)
@@ -549,7 +493,7 @@ impl Vm {
         let (options, board) = (&self.options, &self.board);
         let mut all: Vec<OsString> = Vec::new();
         let mut add = |name: &str, value: String| all.extend([name.into(), value.into()]);
-        // Probing the ports of an AHCI controller that nothing hangs on takes an emulated machine most of a second.
+        // Probing an unused AHCI controller takes an emulated machine almost a second.
         add("-machine", "q35,sata=off".to_owned());
         add("-m", options.memory_mebibytes.to_string());
         add("-smp", options.processors.to_string());
@@ -563,7 +507,7 @@ impl Vm {
         }
         add("-qmp", format!("unix:{},server=on,wait=off", self.socket("qmp").display()));
         add("-device", "virtio-rng-pci".to_owned());
-        // A watchdog, which resets a machine that does not feed it any more.
+        // A hardware watchdog.
         add("-device", "i6300esb".to_owned());
         if options.panic_store {
             let file = self.folder.join("panics").display().to_string();
@@ -582,7 +526,7 @@ impl Vm {
             ),
         );
         let mac = MacAddress::of_vm(options.index);
-        // The card's own ROM is iPXE, and not what a server's firmware is like.
+        // Disable the NIC's iPXE ROM, to boot as server firmware does.
         let own_driver = if board.netboot.is_some() { ",romfile=" } else { "" };
         add("-device", format!("{},netdev=net0,mac={mac}{own_driver}", board.card));
         let own = self.disk();
@@ -596,7 +540,7 @@ impl Vm {
             };
             let stall = if board.stalled_disk && index == 0 { STALL } else { "" };
             add("-drive", format!("if=none,id=disk{index},{drive}{stall}"));
-            // QEMU 7.2 spoils the log when it writes zeroes.
+            // QEMU 7.2 corrupts the write log on write-zeroes requests.
             let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
             let bus = if index == 0 { board.bus } else { Bus::Virtio };
             for device in bus.devices(&format!("disk{index}"), false) {

@@ -1,42 +1,40 @@
-//! A disk whose write cache loses, at a power cut, what was not flushed.
+//! Simulation of a volatile disk write cache, which loses unflushed writes on power loss.
 //!
-//! Killing QEMU loses nothing: what the machine has written is in the host's page cache, flushed or not. So QEMU keeps a log of
-//! all writes and flushes ([`crate::write_log`]), and after a cut the disk is made anew from what it was at power-on: everything that
-//! was written before the last flush, and of what was written later a random choice — nothing of a write, all of it, or its first
-//! sectors.
+//! Killing QEMU loses nothing, because all writes are in the host's page cache. QEMU therefore logs writes and flushes
+//! ([`crate::write_log`]), and after a power cut the disk is rebuilt from its power-on state. Writes before the last flush are kept. Each
+//! later write is randomly lost, kept or torn after its first sectors.
 //!
-//! What this does not show: a disk that lies about flushes, a sector half written, damage to sectors that nobody wrote.
+//! Not simulated: disks that ignore flushes, partially written sectors, and corruption of untouched sectors.
 
 use std::fs::File;
 use std::path::Path;
 
 use crate::write_log::WriteLog;
 
-/// What a cut did to the disk.
+/// Counts of writes by their outcome after a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LostWrites {
-    /// Writes before the last flush; all are there.
+    /// Writes before the last flush, all of which persist.
     pub flushed: u64,
-    /// Later writes that are there nevertheless.
+    /// Unflushed writes that persisted.
     pub kept: u64,
-    /// Later writes of which only the first sectors are there.
+    /// Unflushed writes of which only the first sectors persisted.
     pub torn: u64,
-    /// Later writes of which nothing is there.
+    /// Unflushed writes that were lost.
     pub lost: u64,
 }
 
-/// A repeatable source of numbers (SplitMix64).
+/// A deterministic random number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The same numbers for the same seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -45,7 +43,7 @@ impl Rng {
     }
 }
 
-/// Writes per second of the disk: so few that a cut finds some that were not flushed, enough for a boot.
+/// Write rate limit: low enough that a power cut finds unflushed writes, and high enough to boot.
 const WRITES_PER_SECOND: u32 = 150;
 
 /// QEMU's `-drive` for `disk`, all of whose writes go into `log` too.
@@ -58,7 +56,7 @@ pub(crate) fn drive(disk: &Path, log: &Path) -> String {
     )
 }
 
-/// Brings `disk`, a copy of what it was at power-on, to what a cut at the end of `log` leaves.
+/// Replays `log` onto `disk`, the power-on copy, as if power failed at the end of the log.
 pub(crate) fn replay(log: &Path, disk: &Path, chance: &mut Rng) -> anyhow::Result<LostWrites> {
     let log = WriteLog::open(log)?;
     let disk = File::options().write(true).open(disk)?;
@@ -95,7 +93,7 @@ mod tests {
     use crate::write_log::tests::{FLUSHED, ON_MEDIUM, WRITE, entry, write};
 
     #[test]
-    fn what_was_flushed_is_there_and_what_was_not_may_be_lost_kept_or_torn() {
+    fn power_cut_keeps_flushed_writes_and_may_lose_others() {
         let entries = [
             entry(0, 2, WRITE, 1),
             entry(0, 0, FLUSHED, 0),

@@ -1,5 +1,5 @@
-//! All writes and flushes of a machine's disk, in their order, as QEMU's `blklogwrites` driver keeps them. The format is the one of
-//! Linux' dm-log-writes: a sector with a head, then for each write or flush a sector that says what it was, and what was written.
+//! Reader for the disk write log of QEMU's `blklogwrites` driver. The format is that of Linux dm-log-writes: a superblock sector, then one
+//! descriptor sector and the data for each write or flush.
 
 use std::fs::File;
 use std::io;
@@ -13,10 +13,10 @@ const SECTOR_BYTES: u64 = 512;
 /// The first eight bytes of a log.
 const MAGIC: u64 = 0x006a_7366_7773_6872;
 const FLUSH: u64 = 1;
-/// The write was on the medium when it was answered.
+/// The force unit access (FUA) flag.
 const FORCED: u64 = 2;
 const DISCARD: u64 = 4;
-/// What is copied at once.
+/// Copy buffer size.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// A write or a flush.
@@ -24,15 +24,15 @@ const PIECE_BYTES: u64 = 1 << 20;
 pub struct Entry {
     /// The first sector that was written.
     pub sector: u64,
-    /// How many were; none by a flush.
+    /// The number of sectors written; zero for a flush.
     pub sectors: u64,
     flags: u64,
-    /// Where in the log the data are.
+    /// Offset of the data in the log.
     at: u64,
 }
 
 impl Entry {
-    /// Whether it was on the medium when the machine was told so.
+    /// Returns whether the write was durable on completion (FUA).
     #[must_use]
     pub fn is_forced(&self) -> bool {
         self.flags & FORCED != 0
@@ -43,7 +43,7 @@ impl Entry {
     }
 }
 
-/// A log. The power may have been cut before any entry, and behind the last.
+/// A disk write log. Power loss can be simulated before any entry and after the last.
 #[derive(Debug)]
 pub struct WriteLog {
     file: File,
@@ -51,11 +51,8 @@ pub struct WriteLog {
 }
 
 impl WriteLog {
-    /// Reads a log up to its end, or to the entry in whose midst QEMU was ended. (The number of entries in its head is brought up to
-    /// date only now and then.)
-    ///
-    /// # Errors
-    /// It is none, cannot be read, or has discards: machines whose disks are logged are not offered any.
+    /// Reads a log up to its end or its first incomplete entry. The superblock's entry count is ignored, because QEMU updates it only
+    /// occasionally. Discards are an error, because logged disks do not offer them.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path).with_context(|| path.display().to_string())?;
         let length = file.metadata()?.len();
@@ -67,10 +64,10 @@ impl WriteLog {
             Ok(std::array::from_fn(|_| words.next().unwrap_or_default()))
         };
         if length <= SECTOR_BYTES {
-            // Nothing was written before QEMU had written the head.
+            // QEMU has not written the superblock yet, so there are no entries.
             return Ok(Self { file, entries });
         }
-        ensure!(words(0)?[0] == MAGIC, "{} is no log of writes", path.display());
+        ensure!(words(0)?[0] == MAGIC, "{} is not a dm-log-writes log", path.display());
         let mut next = SECTOR_BYTES;
         while next + SECTOR_BYTES <= length {
             let [sector, sectors, flags] = words(next)?;
@@ -79,7 +76,7 @@ impl WriteLog {
             if (sectors == 0 && flags == 0) || next > length {
                 break;
             }
-            ensure!(flags & DISCARD == 0, "a discard, which the machine was not offered");
+            ensure!(flags & DISCARD == 0, "the write log contains an unexpected discard");
             entries.push(Entry { sector, sectors, flags, at });
         }
         Ok(Self { file, entries })
@@ -91,25 +88,22 @@ impl WriteLog {
         &self.entries
     }
 
-    /// The entries that a cut after the first `point` ones may have undone, forced ones apart: those since the last flush.
+    /// Returns the entries between the last flush and `point`. Power loss at `point` may undo those that are not FUA.
     #[must_use]
     pub fn unflushed(&self, point: usize) -> Range<usize> {
         let before = self.entries.get(..point).unwrap_or(&self.entries);
         before.iter().rposition(Entry::is_flush).unwrap_or(0)..before.len()
     }
 
-    /// Whether a cut at its end could lose anything.
+    /// Returns whether power loss at the end of the log could lose a write.
     pub fn has_unflushed(&self) -> bool {
         let last = &self.entries[self.unflushed(self.entries.len())];
         last.iter().any(|it| it.sectors > 0 && !it.is_forced())
     }
 
-    /// Does again what an entry did, to its first `sectors`.
-    ///
-    /// # Errors
-    /// There is no such entry, or the disk cannot be written.
+    /// Replays the first `sectors` sectors of an entry onto `disk`.
     pub fn repeat(&self, entry: usize, sectors: u64, disk: &File) -> anyhow::Result<()> {
-        let entry = self.entries.get(entry).context("the log is shorter")?;
+        let entry = self.entries.get(entry).context("the write log has no such entry")?;
         let bytes = entry.sectors.min(sectors) * SECTOR_BYTES;
         for from in (0..bytes).step_by(usize::try_from(PIECE_BYTES)?) {
             let mut piece = vec![0; usize::try_from(PIECE_BYTES.min(bytes - from))?];
@@ -119,10 +113,7 @@ impl WriteLog {
         Ok(())
     }
 
-    /// Does all of these again.
-    ///
-    /// # Errors
-    /// As of [`Self::repeat`].
+    /// Replays these entries in full.
     pub fn repeat_all(
         &self,
         entries: impl IntoIterator<Item = usize>,
@@ -163,7 +154,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_was_written_is_written_again_as_far_as_it_is_wanted() {
+    fn write_log_replays_requested_sectors() {
         let log = read(&[
             entry(0, 2, WRITE, 1),
             entry(0, 0, FLUSHED, 0),
@@ -188,7 +179,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_came_after_the_last_flush_may_be_lost() {
+    fn writes_after_last_flush_are_unflushed() {
         let log = read(&[
             entry(0, 1, WRITE, 1),
             entry(0, 0, FLUSHED, 0),
@@ -201,7 +192,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_log_ends_where_the_power_was_cut() {
+    fn write_log_ends_at_incomplete_entry() {
         let mut torn = entry(3, 2, WRITE, 9);
         torn.truncate(700);
         assert_eq!(read(&[entry(0, 1, WRITE, 1), torn]).entries().len(), 1);

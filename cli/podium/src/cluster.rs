@@ -1,7 +1,7 @@
-//! The commands for any cluster, wherever its machines are.
+//! CLI commands that work on any cluster through its API.
 //!
-//! A command flattens [`crate::connect::ClusterArgs`] into its options and asks it for the API; it tells its result by [`crate::output::tell`].
-//! None reads a rig's folder by itself.
+//! Each command flattens [`crate::connect::ClusterArgs`] into its options to get an API client, and prints its result with
+//! [`crate::output::tell`]. None reads a local cluster's directory directly.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -103,7 +103,6 @@ struct AllNamespaces {
     _all: bool,
 }
 
-/// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Status(options) => status::run(dir, &options),
@@ -134,8 +133,8 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// An address on the command line, of a machine that is spoken to at `PORT` and not through the API.
+/// Parses a machine address for a direct connection, with `PORT` as the default port.
 fn socket<const PORT: u16>(text: &str) -> Result<SocketAddr, &'static str> {
     let alone = text.parse().map(|ip| SocketAddr::new(ip, PORT));
-    alone.or_else(|_| text.parse()).map_err(|_| "not an IP address, with or without a port")
+    alone.or_else(|_| text.parse()).map_err(|_| "expected an IP address with an optional port")
 }

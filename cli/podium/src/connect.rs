@@ -1,15 +1,13 @@
-//! Which cluster is meant: one way to say it, for every command that asks a cluster.
+//! Cluster selection, shared by all commands that use the API. The first match applies:
 //!
-//! The first of these that applies:
-//!
-//! 1. `--kubeconfig` or `--context`: as kubectl has them.
-//! 2. `--name` or `--credentials`: a folder with a cluster's secrets. A rig says itself where it is; others need `--endpoint`, which
-//!    alone means the folder `demo` if that is no rig's.
+//! 1. `--kubeconfig` or `--context`, as in kubectl.
+//! 2. `--name` or `--credentials`: a credentials directory. A local cluster knows its address; others need `--endpoint`, which by itself
+//!    selects the directory `demo` unless that is a local cluster.
 //! 3. `$KUBECONFIG`.
-//! 4. The rig `demo`, if there is one here. Also if it is down: a command that was meant for it must not reach another cluster.
+//! 4. The local cluster `demo`, even if it is down, so that a command meant for it cannot reach another cluster.
 //! 5. `~/.kube/config`.
 //!
-//! A command flattens [`ClusterArgs`] into its options, and calls [`ClusterArgs::api`]. Nothing here makes a file or a folder.
+//! Commands flatten [`ClusterArgs`] into their options and call [`ClusterArgs::api`]. Selection creates no files.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -34,10 +32,10 @@ pub(crate) use api::Api;
 pub(crate) use servers::PORT;
 
 pub(crate) const HEADING: &str = "Cluster selection";
-/// What the certificate of every machine's API names.
+/// A DNS name in every API server's certificate.
 const COMMON_NAME: &str = "kubernetes";
 
-/// Which cluster.
+/// Cluster selection options.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     /// Kubeconfig file. Defaults to `$KUBECONFIG`, then the local cluster `demo` if it exists, then `~/.kube/config`.
@@ -50,7 +48,7 @@ pub(crate) struct ClusterArgs {
     secrets: SecretsDir,
 }
 
-/// A cluster by the folder with its token and its administrator's key.
+/// Options that select a cluster by its credentials directory.
 #[derive(Debug, Args)]
 pub(crate) struct SecretsDir {
     /// Name of a local cluster, or of one created by `podium cluster new`.
@@ -65,7 +63,7 @@ pub(crate) struct SecretsDir {
 }
 
 impl ClusterArgs {
-    /// The cluster's API.
+    /// Returns a client for the selected cluster.
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
         if !self.is_by_kubeconfig(dir) {
             return self.secrets.api(dir);
@@ -77,7 +75,7 @@ impl ClusterArgs {
         Api::new(context)
     }
 
-    /// The rig that the cluster runs in, if it is one of this folder and no machine is named by its address.
+    /// Returns the selected local cluster, unless an endpoint is given.
     pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
         if !self.is_by_kubeconfig(dir) {
             return self.secrets.rig(dir);
@@ -88,7 +86,7 @@ impl ClusterArgs {
         (own.cluster == context.cluster).then_some(rig)
     }
 
-    /// The kubeconfigs that may have the cluster: those that kubectl would read, and a rig's.
+    /// Returns the kubeconfigs that may contain the cluster: kubectl's and the local cluster's.
     pub(crate) fn kubeconfigs(&self, dir: &Path) -> Vec<PathBuf> {
         let mut files = kubeconfig::files(self.kubeconfig.as_deref());
         if !self.is_by_kubeconfig(dir) {
@@ -101,7 +99,7 @@ impl ClusterArgs {
         files
     }
 
-    /// The folder that may have the secrets of the cluster of this name.
+    /// Returns the credentials directory for a cluster name.
     pub(crate) fn folder(&self, dir: &Path, name: &str) -> PathBuf {
         self.secrets.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(name))
     }
@@ -125,28 +123,27 @@ impl ClusterArgs {
 }
 
 impl SecretsDir {
-    /// Those of a rig.
+    /// Selects a local cluster's credentials.
     pub(crate) fn of(rig: &Layout) -> Self {
         Self { name: Some(rig.name().to_owned()), endpoint: Vec::new(), credentials: None }
     }
 
-    /// The cluster's name.
     pub(crate) fn name(&self) -> &str {
         self.name.as_deref().unwrap_or(rig::DEFAULT)
     }
 
-    /// The rig of this name, unless a machine is named by its address.
+    /// Returns the local cluster of this name, unless an endpoint is given.
     pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
         rig::find(dir, self.name()).filter(|_| self.endpoint.is_empty())
     }
 
-    /// The cluster's API, for its administrator. A node says what the cluster's authority is, and proves it by the token.
+    /// Returns an admin client, after token-authenticated CA discovery.
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
         let (name, folder) = (self.name(), self.folder(dir));
         let credentials = Credentials::open(&folder).map_err(|error| {
             ExitReason::Unreachable.because(format!(
-                "cluster {name} has no secrets here ({error:#}): name their folder with --credentials, or a kubeconfig's \
-                 cluster with --context; `podium up --name {name}` makes a rig"
+                "no credentials found for cluster {name} ({error:#}): pass --credentials or --context, or create a \
+                 local cluster with `podium up --name {name}`"
             ))
         })?;
         let mut urls = match self.rig(dir) {
@@ -155,15 +152,15 @@ impl SecretsDir {
         };
         if urls.is_empty() {
             return Err(ExitReason::Unreachable.because(format!(
-                "where are the machines of cluster {name}? Name one with --endpoint; after `podium kubeconfig --merge --name {name} \
-                 --endpoint ADDRESS` neither is needed"
+                "the address of cluster {name} is unknown: pass --endpoint, or save it with `podium kubeconfig \
+                 --merge --name {name} --endpoint ADDRESS`"
             )));
         }
         let (all, token) = (servers::resolve(&urls)?, credentials.token().to_vec());
         let ask = move |server: &servers::Server| cluster_authority(server.address, &token);
         let found = progress::during(api::WAITING, || servers::first(&all, 0, ask));
         let (answers, authority) = found.with_context(|| api::silent(name))?;
-        // Each of these URLs is one address. kubectl knows only the first.
+        // Put the responding server first, because kubectl uses only that one.
         urls.rotate_left(answers);
         let mut context = Context {
             name: name.to_owned(),
@@ -183,7 +180,7 @@ impl SecretsDir {
     }
 }
 
-/// Whether a machine is reached at an address that its certificate does not name: a cloud's public one, or a balancer's.
+/// Returns whether the address is missing from the server's certificate, as with a cloud's public IP or a load balancer.
 fn is_disguised(address: SocketAddr, authority: &str) -> bool {
     let session = HttpsClient::new(address, &address.ip().to_string(), authority)
         .and_then(|https| https.session_within(api::READ_LIMIT));
@@ -206,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_the_certificate_does_not_name_is_noticed() {
+    fn address_missing_from_certificate_is_detected() {
         for (name, expected) in [("127.0.0.1", false), (COMMON_NAME, true)] {
             let made =
                 rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");

@@ -1,4 +1,4 @@
-//! A test: what the pages tell people to type is what this program takes.
+//! Test that every `podium` command line in the documentation parses.
 
 use clap::Parser as _;
 use clap::error::ErrorKind;
@@ -6,10 +6,10 @@ use podium_tidy::{markdown, steps};
 
 use crate::Arguments;
 
-/// Where one program's words end and another's begin.
+/// Shell operators that separate commands.
 const SEPARATORS: [&str; 5] = ["|", "||", "&&", "&", ";"];
 
-/// The words of each `podium` in a command, as far as the page knows them.
+/// Extracts the arguments of each `podium` invocation in a shell command.
 fn calls(command: &str) -> Vec<Vec<String>> {
     let joined = command.replace("\\\n", " ").replace("; ", " ; ");
     let line = joined.lines().next().unwrap_or_default().trim_start_matches("$ ");
@@ -20,7 +20,7 @@ fn calls(command: &str) -> Vec<Vec<String>> {
     ours.map(|words| words.iter().take_while(is_own).cloned().collect()).collect()
 }
 
-/// Why it is refused. A sentence may name a command without all that it needs, and with `NAME` for a value; a block may not.
+/// Returns the parse error, if any. Inline mentions may omit required arguments or use placeholders; code blocks may not.
 fn refusal(words: &[String], is_in_a_sentence: bool) -> Option<String> {
     let known = words.iter().take_while(|word| *word != "…");
     let error = Arguments::try_parse_from(known).err()?;
@@ -38,7 +38,7 @@ fn refusal(words: &[String], is_in_a_sentence: bool) -> Option<String> {
 }
 
 #[test]
-fn every_podium_of_every_page_is_understood() {
+fn documented_podium_commands_parse() {
     let (mut tried, mut wrong) = (0, Vec::new());
     for page in markdown::all().expect("the pages") {
         let name = page.path.display();
@@ -55,11 +55,11 @@ fn every_podium_of_every_page_is_understood() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(tried > 100, "the pages write their commands in another way");
+    assert!(tried > 100, "too few commands found; the documentation's format may have changed");
 }
 
 #[test]
-fn what_a_page_makes_up_is_found() {
+fn invalid_documented_commands_are_detected() {
     let refusals = |command, is_in_a_sentence| {
         calls(command).iter().filter_map(|words| refusal(words, is_in_a_sentence)).count()
     };

@@ -1,5 +1,4 @@
-//! `podium image`: building the operating system's image, renewing the list of what it is built from, signing, and media and
-//! disks of it.
+//! `podium image`: builds and signs OS images, updates their package lock, and exports ISOs and disk images.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -15,7 +14,7 @@ use serde_json::json;
 use crate::cluster::machine::read_config;
 use crate::{output, progress, secret};
 
-/// What to do with images.
+/// Subcommands of `podium image`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
@@ -34,7 +33,7 @@ pub(crate) enum Command {
     Disk(DiskArgs),
 }
 
-/// What to build from.
+/// Options of `podium image build`.
 #[derive(Debug, Args)]
 pub(crate) struct BuildArgs {
     /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
@@ -77,7 +76,7 @@ enum Hardware {
     Metal,
 }
 
-/// Where the key goes.
+/// Options of `podium image secure-boot-key`.
 #[derive(Debug, Args)]
 pub(crate) struct SecureBootKey {
     /// Directory to create. Anyone with this key can boot the machines and unlock their disks.
@@ -87,7 +86,7 @@ pub(crate) struct SecureBootKey {
     also: Vec<PathBuf>,
 }
 
-/// What a medium or a disk is made of.
+/// Options shared by ISO and disk export.
 #[derive(Debug, Args)]
 struct ExportArgs {
     /// Output file.
@@ -100,7 +99,7 @@ struct ExportArgs {
     config: Option<PathBuf>,
 }
 
-/// Which medium.
+/// Options of `podium image iso`.
 #[derive(Debug, Args)]
 pub(crate) struct IsoArgs {
     #[command(flatten)]
@@ -110,7 +109,7 @@ pub(crate) struct IsoArgs {
     secure_boot: Option<PathBuf>,
 }
 
-/// Which disk.
+/// Options of `podium image disk`.
 #[derive(Debug, Args)]
 pub(crate) struct DiskArgs {
     #[command(flatten)]
@@ -137,7 +136,7 @@ enum Format {
     Gce,
 }
 
-/// What to renew.
+/// Options of `podium image pin`.
 #[derive(Debug, Args)]
 pub(crate) struct PinArgs {
     /// The lock file.
@@ -145,14 +144,14 @@ pub(crate) struct PinArgs {
     lock: PathBuf,
 }
 
-/// Where the key goes.
+/// Options of `podium image key`.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     /// Key file to create. Anyone with this key can run any code on the machines.
     file: PathBuf,
 }
 
-/// What to sign.
+/// Options of `podium image sign`.
 #[derive(Debug, Args)]
 pub(crate) struct SignArgs {
     /// PEM PKCS #8 key file, from `podium image key` or openssl.
@@ -162,12 +161,13 @@ pub(crate) struct SignArgs {
     image: PathBuf,
 }
 
-/// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Build(options) => build_image(dir, packages(dir)?, options),
         Command::Pin(options) => {
-            let lock = progress::during("asking Debian", || pin(&options.lock, &packages(dir)?))?;
+            let lock = progress::during("querying the Debian archive", || {
+                pin(&options.lock, &packages(dir)?)
+            })?;
             output::tell(&json!({"lock": lock.to_string()}), lock.to_string())
         }
         Command::Key(options) => make_key(&options.file),
@@ -220,7 +220,7 @@ impl ExportArgs {
     }
 }
 
-/// Where packages are kept.
+/// Returns the package cache.
 fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
     let cache = dir.join("cache").join("packages");
     std::fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
@@ -236,7 +236,8 @@ fn make_key(path: &Path) -> anyhow::Result<()> {
 
 fn sign(options: &SignArgs) -> anyhow::Result<()> {
     let read = |path: &Path| std::fs::read(path).with_context(|| path.display().to_string());
-    let key = String::from_utf8(read(&options.key)?).context("the key is no PEM")?;
+    let key =
+        String::from_utf8(read(&options.key)?).context("the signing key is not in PEM format")?;
     let signature = SigningKey::read(&key)?.sign(&read(&options.image)?);
     let mut name = options.image.clone().into_os_string();
     name.push(".sig");
@@ -256,7 +257,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
     let programs = match (options.programs, own.parent()) {
         (Some(programs), _) => programs,
         (None, Some(folder)) => folder.to_owned(),
-        (None, None) => bail!("--programs is needed: this program has no folder"),
+        (None, None) => bail!("cannot determine this executable's directory: pass --programs"),
     };
     let out = options.out.unwrap_or_else(|| dir.join("image"));
     let wanted = BuildOptions {
@@ -284,7 +285,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
     }
     let name = |path: &Path| -> anyhow::Result<String> {
         let name = path.file_name().and_then(|name| name.to_str());
-        Ok(name.with_context(|| format!("{} has no name", path.display()))?.to_owned())
+        Ok(name.with_context(|| format!("{} has no valid file name", path.display()))?.to_owned())
     };
     let manifest = Manifest {
         uki: name(&artifacts.uki)?,

@@ -1,9 +1,9 @@
-//! A cluster in the user's own kubeconfig: put in, kept true, and taken out again.
+//! Adds, updates and removes clusters in the user's kubeconfig.
 //!
-//! A cluster `demo` is the cluster and the user `podium-demo`, and the context `demo` unless that name is taken. All else in the file stays,
-//! with the file's mode and a link that leads to it; comments do not, as with kubectl. The file is replaced whole, under kubectl's own lock.
+//! A cluster `demo` becomes the cluster and user `podium-demo`, and the context `demo` if that name is free. Other entries, the file mode
+//! and symlinks are preserved; comments are lost, as with kubectl. The file is replaced atomically under kubectl's lock.
 //!
-//! A rig notes in its folder where it was merged. `up` and `down` touch those files and no others.
+//! A local cluster records the files that it was merged into, and `up` and `down` change only those.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -19,20 +19,21 @@ use serde_json::{Value, json};
 use crate::progress;
 
 const LISTS: [&str; 2] = ["clusters", "users"];
-/// The field of a cluster that says whom it trusts.
+/// The kubeconfig field with a cluster's CA bundle.
 pub(crate) const AUTHORITY: &str = "certificate-authority-data";
-/// The extension by which a cluster is known to be a rig. Its address does not tell: a tunnel ends on 127.0.0.1 too.
+/// The extension that marks a local cluster. A loopback address is not enough, because tunnels use one too.
 const RIG: &str = "podium.dev/rig";
-/// Whoever holds the lock writes one small file.
+/// Lock timeout. The holder only writes one small file.
 const LOCK_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a cluster is called in the user's file.
+/// Returns a cluster's entry name in the user's kubeconfig.
 fn name(cluster: &str) -> String {
     format!("{PREFIX}{cluster}")
 }
 
-/// The file to merge into: the one that is named, the first of `$KUBECONFIG`, or `~/.kube/config`. Never one that a rig in `dir` writes anew.
+/// Chooses the destination: the named file, the first in `$KUBECONFIG`, or `~/.kube/config`. Files that a local cluster in `dir`
+/// regenerates are skipped.
 pub(crate) fn target(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf> {
     let rigs = dir.join("clusters").canonicalize().ok();
     let is_of_rig = |file: &PathBuf| {
@@ -41,10 +42,12 @@ pub(crate) fn target(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf
     };
     let listed = || named_files().into_iter().find(|file| !is_of_rig(file));
     let file = named.map(Path::to_owned).or_else(listed).or_else(home_file);
-    Ok(std::path::absolute(file.context("there is no home folder: say --kubeconfig FILE")?)?)
+    Ok(std::path::absolute(
+        file.context("cannot determine the home directory: pass --kubeconfig FILE")?,
+    )?)
 }
 
-/// Puts a cluster into the file and makes it the current one; gives the name of its context.
+/// Adds a cluster, makes it the current context, and returns the context name.
 pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyhow::Result<String> {
     let mut name = String::new();
     if let Some(rig) = rig.filter(|rig| !noted(rig).iter().any(|noted| noted == file)) {
@@ -59,19 +62,19 @@ pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyho
     })?;
     if fs::metadata(file)?.mode() & 0o044 != 0 {
         progress::note(format!(
-            "others can read the administrator's key: chmod 600 {}",
+            "other users can read the admin key; run chmod 600 {}",
             file.display()
         ));
     }
     Ok(name)
 }
 
-/// What to say of that.
+/// Returns the confirmation message for a merge.
 pub(crate) fn added(file: &Path, context: &str) -> String {
     format!("{} has the context {context}, and it is the current one", file.display())
 }
 
-/// Takes a cluster out of the file; whether it was there.
+/// Removes a cluster and returns whether it was present.
 pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
     let take = |config: &mut Value| {
         take_out(config, &name(cluster));
@@ -80,12 +83,12 @@ pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
     Ok(file.exists() && edit(file, take)?)
 }
 
-/// A rig that is up again has another port: tells it to the files that still have the rig.
+/// Updates a restarted local cluster's port in the files that still contain it.
 pub(crate) fn renew(rig: &Layout) -> anyhow::Result<()> {
     where_merged(rig, |config, context| put(config, &as_rig(context)).map(drop)).map(drop)
 }
 
-/// Takes a rig out of all files that have it, and gives those.
+/// Removes a local cluster from all files that contain it, and returns them.
 pub(crate) fn forget(rig: &Layout) -> anyhow::Result<Vec<PathBuf>> {
     where_merged(rig, |config, context| {
         take_out(config, &name(&context.name));
@@ -93,8 +96,7 @@ pub(crate) fn forget(rig: &Layout) -> anyhow::Result<Vec<PathBuf>> {
     })
 }
 
-/// Wherever the files have the cluster of `old` it gets the authority of `new`, and whoever has the key of `old` there gets the
-/// certificate and key of `new`. Gives the files that have changed.
+/// Replaces the CA of `old`, and the credentials of users with its key, with those of `new`. Returns the changed files.
 pub(crate) fn follow(
     files: &[PathBuf],
     old: &Context,
@@ -141,7 +143,7 @@ pub(crate) fn follow(
     Ok(changed)
 }
 
-/// Sets fields `…-data` of an entry, in the place of those that name files.
+/// Sets an entry's `*-data` fields and removes the corresponding file paths.
 fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
     let mut all = config[format!("{kind}s")].as_array_mut().into_iter().flatten();
     let Some(entry) = all.find(|it| it["name"] == name).and_then(|it| it[kind].as_object_mut())
@@ -154,7 +156,7 @@ fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
     }
 }
 
-/// Whether two clusters are one: they have a root in common, also while their authority is replaced.
+/// Returns whether two entries share a root CA, which identifies a cluster even during CA rotation.
 fn is_same(one: &Value, other: &Value) -> bool {
     let others = roots(other);
     roots(one).iter().any(|root| others.contains(root))
@@ -167,12 +169,12 @@ fn roots(cluster: &Value) -> Vec<String> {
     each.filter(|it| !it.is_empty()).collect()
 }
 
-/// The rig's own kubeconfig.
+/// Reads a local cluster's own kubeconfig.
 pub(crate) fn context_of(rig: &Layout) -> anyhow::Result<Context> {
     Ok(Context { name: rig.name().to_owned(), ..kubeconfig::read(&[rig.kubeconfig()], None)? })
 }
 
-/// Changes each noted file in which the rig's name is still the rig's; gives those that have changed.
+/// Edits each recorded file whose entry still belongs to the local cluster, and returns the changed files.
 fn where_merged(
     rig: &Layout,
     change: fn(&mut Value, &Context) -> anyhow::Result<()>,
@@ -196,7 +198,7 @@ fn notes(rig: &Layout) -> PathBuf {
     rig.cluster().join("merged")
 }
 
-/// The files that a rig was merged into.
+/// Returns the files that a local cluster was merged into.
 pub(crate) fn noted(rig: &Layout) -> Vec<PathBuf> {
     fs::read_to_string(notes(rig)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
@@ -218,13 +220,15 @@ fn as_rig(context: &Context) -> Context {
     context
 }
 
-/// Gives the context's name. Another cluster of the name is replaced only if it is a rig: the file may have the last copy of its key.
+/// Inserts the context and returns its name. A different cluster of that name is overwritten only if it is local, because the file may hold
+/// the last copy of its key.
 fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     let name = name(&context.name);
     let may_go = |there: &Value| is_rig(there) || is_same(there, &context.cluster);
     ensure!(
         cluster(config, &name).is_none_or(may_go),
-        "{name} is another cluster there: choose another --name, or take it out by `podium kubeconfig --remove --name {}`",
+        "{name} is another cluster in this kubeconfig: choose a different --name, or run `podium kubeconfig --remove \
+         --name {}`",
         context.name
     );
     let new = context.document(&name, &name);
@@ -241,7 +245,7 @@ fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     }
     let mut contexts = config["contexts"].as_array().cloned().unwrap_or_default();
     let ours = &new["contexts"][0]["context"];
-    // The user may have renamed it, or chosen a namespace.
+    // The user may have renamed the context or set its namespace.
     let is_ours =
         |it: &&Value| ["cluster", "user"].iter().all(|field| it["context"][field] == ours[field]);
     if let Some(name) = contexts.iter().find(is_ours).and_then(|it| it["name"].as_str()) {
@@ -251,7 +255,10 @@ fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
         .into_iter()
         .find(|name| contexts.iter().all(|it| it["name"] != **name));
     let free = free.with_context(|| {
-        format!("the contexts {} and {name} are others: choose another --name", context.name)
+        format!(
+            "the contexts {} and {name} belong to other clusters: choose another --name",
+            context.name
+        )
     })?;
     contexts.push(json!({"name": free, "context": ours}));
     config["contexts"] = contexts.into();
@@ -271,13 +278,13 @@ fn take_out(config: &mut Value, name: &str) {
     }
 }
 
-/// Whether `change` has changed anything.
+/// Edits a kubeconfig under its lock, and returns whether it changed.
 fn edit(
     file: &Path,
     change: impl FnOnce(&mut Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<bool> {
     let edit = || -> anyhow::Result<bool> {
-        let folder = file.parent().context("no file")?;
+        let folder = file.parent().context("the kubeconfig path has no parent directory")?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         let _lock = Lock::take(file)?;
         let text = if file.exists() { fs::read_to_string(file)? } else { String::new() };
@@ -292,20 +299,22 @@ fn edit(
     edit().with_context(|| file.display().to_string())
 }
 
-/// JSON is YAML too, and is taken where YAML would not be read back as the same.
+/// Serializes a kubeconfig. Falls back to JSON, which is valid YAML, if YAML would not round-trip.
 fn written(config: &Value, as_json: bool) -> String {
     let yaml = serde_saphyr::to_string(config).ok().filter(|_| !as_json);
     let yaml = yaml.filter(|yaml| parse(yaml).is_ok_and(|read| read == *config));
     yaml.unwrap_or_else(|| format!("{config:#}\n"))
 }
 
-/// A reader finds the old file or the new one, also after a power cut. A file that is new is its owner's alone.
+/// Replaces a file atomically and durably. A new file is readable only by its owner.
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-    let mut new = tempfile::NamedTempFile::new_in(file.parent().context("no file")?)?;
+    let mut new = tempfile::NamedTempFile::new_in(
+        file.parent().context("the kubeconfig path has no parent directory")?,
+    )?;
     new.write_all(text.as_bytes())?;
     if let Ok(old) = fs::metadata(&file) {
-        // Under sudo the file stays its user's. Others cannot give files away, and need not.
+        // Preserve the owner under sudo. Other users cannot chown, and do not need to.
         let _ = fchown(new.as_file(), Some(old.uid()), Some(old.gid()));
         new.as_file().set_permissions(old.permissions())?;
     }
@@ -313,7 +322,7 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     Ok(new.persist(&file).map(drop)?)
 }
 
-/// `<file>.lock`, which exists while somebody writes.
+/// kubectl's `<file>.lock`, which exists during a write.
 struct Lock(PathBuf);
 
 impl Lock {
@@ -327,13 +336,18 @@ impl Lock {
         let taken = progress::during("waiting for the kubeconfig's lock", || {
             progress::until(LOCK_LIMIT, LOCK_PAUSE, take)
         });
-        taken?.with_context(|| format!("somebody writes it; if not, remove {}", path.display()))
+        taken?.with_context(|| {
+            format!(
+                "the kubeconfig is locked; if no process is writing it, remove {}",
+                path.display()
+            )
+        })
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // The next writer says what to do if it has stayed.
+        // The next writer reports a stale lock.
         let _ = fs::remove_file(&self.0);
     }
 }

@@ -1,8 +1,7 @@
-//! `podium`: images, rigs, and what an operator asks of a cluster.
+//! The `podium` command: OS images, local clusters and cluster administration.
 //!
-//! This file is the command line's shape. Commands for any cluster are in [`cluster`], those that are about QEMU in [`rig`]. All share
-//! one way to say which cluster ([`connect`]), to tell a result ([`output`]) and how far they are ([`progress`]), and to end ([`exit`]).
-//! Errors go to standard error as one chain.
+//! Commands for any cluster are in [`cluster`], and those for local clusters in [`rig`]. They share cluster selection ([`connect`]), result
+//! formatting ([`output`]), progress messages ([`progress`]) and exit codes ([`exit`]). Errors go to stderr with their cause chain.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -82,7 +81,7 @@ enum Command {
         /// Output directory, such as `~/.local/share/man/man1`.
         folder: PathBuf,
     },
-    /// Own a rig's processes (started by `up` and `snapshot load`).
+    /// Supervise a local cluster's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
     Supervise(rig::supervise::StartMode),
 }
@@ -126,7 +125,7 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// A DNS label (RFC 1123): the name becomes a folder's and a kubeconfig context's.
+/// Validates a cluster name as a DNS label (RFC 1123), because it names a directory and a kubeconfig context.
 fn cluster_name(text: &str) -> Result<String, String> {
     let letters =
         text.chars().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-');
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_name_cannot_leave_its_folder() {
+    fn cluster_name_cannot_escape_its_directory() {
         for bad in ["", "..", "a/b", "-a", "a-", "A", "a.b", &"a".repeat(64)] {
             assert!(cluster_name(bad).is_err(), "{bad:?}");
         }
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn rig_commands_work_with_and_without_the_word_cluster() {
+    fn commands_parse_with_and_without_cluster_prefix() {
         for line in [
             ["podium", "up"].as_slice(),
             &["podium", "cluster", "up"],

@@ -1,4 +1,4 @@
-//! `podium completion` and `podium man`: both are made of the command line itself, so neither can be out of date.
+//! `podium completion` and `podium man`, both generated from the clap definition.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{help, output};
 
-/// Prints what has a shell complete commands and options.
+/// Prints a shell completion script.
 pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(
@@ -21,7 +21,7 @@ pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
     output::tell(&json!({"script": script}), &script)
 }
 
-/// Writes a page for each command.
+/// Writes a man page for each command.
 pub(crate) fn pages(folder: &Path) -> anyhow::Result<()> {
     let name = folder.display().to_string();
     std::fs::create_dir_all(folder)

@@ -1,6 +1,6 @@
-//! What a command tells: words for people, or with `--output json` one value for programs.
+//! Command output as text, JSON or YAML (`--output`).
 //!
-//! Standard output has the result and nothing else. How far a command is goes to standard error: [`crate::progress`].
+//! stdout has only the result. Progress goes to stderr through [`crate::progress`].
 
 use std::io::{ErrorKind, IsTerminal as _, Write};
 use std::sync::OnceLock;
@@ -8,10 +8,10 @@ use std::sync::OnceLock;
 use clap::ValueEnum;
 use serde_json::Value;
 
-/// As standard output is, it is one for the process.
+/// The process-wide output format.
 static FORMAT: OnceLock<Format> = OnceLock::new();
 
-/// For whom a result is.
+/// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// Human-readable text.
@@ -22,17 +22,17 @@ pub(crate) enum Format {
     Yaml,
 }
 
-/// Said once, before the command runs.
+/// Sets the output format. Called once, before the command runs.
 pub(crate) fn choose(format: Format) {
     FORMAT.get_or_init(|| format);
 }
 
-/// Whether a program reads.
+/// Returns whether the output is JSON or YAML.
 pub(crate) fn is_structured() -> bool {
     matches!(FORMAT.get(), Some(Format::Json | Format::Yaml))
 }
 
-/// Prints a command's result, in the form that was asked for. A command calls it once.
+/// Prints a command's result in the selected format. Called once per command.
 pub(crate) fn tell(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> {
     let text = match FORMAT.get() {
         Some(Format::Json) => format!("{value:#}"),
@@ -42,7 +42,7 @@ pub(crate) fn tell(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> 
     lines(&mut std::io::stdout().lock(), text.lines()).map(drop)
 }
 
-/// Prints lines of a log, for programs each as `{"line": …}`. False if nobody reads any more.
+/// Prints log lines, as `{"line": …}` in structured formats. Returns `false` if stdout is closed.
 pub(crate) fn log<'a>(said: impl IntoIterator<Item = &'a str>) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
     if !is_structured() {
@@ -73,12 +73,12 @@ pub(crate) fn table<'a, const N: usize>(
     rows.iter().map(line).collect()
 }
 
-/// Without what a terminal would obey: tenants write some of what is shown.
+/// Removes terminal control characters from untrusted text.
 pub(crate) fn harmless(text: &str) -> String {
     text.replace(|it: char| it.is_control() && it != '\n' && it != '\t', "")
 }
 
-/// False if nobody reads any more: `podium logs | head` closes the pipe, and that is no error.
+/// Writes lines and returns `false` on a closed pipe, which is not an error (`podium logs | head`).
 fn lines(
     out: &mut impl Write,
     lines: impl IntoIterator<Item = impl AsRef<str>>,
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_reads_no_more_ends_it() {
+    fn closed_pipe_stops_output_without_error() {
         struct StdoutClosed;
         impl Write for StdoutClosed {
             fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_commands_the_terminal() {
+    fn terminal_control_characters_are_removed() {
         assert_eq!(harmless("a\u{1b}[2J\rb\n\u{9b}c"), "a[2Jb\nc");
     }
 }

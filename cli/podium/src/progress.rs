@@ -1,6 +1,6 @@
-//! Whatever takes longer than a second says on standard error what it is doing; and the one way to wait for something.
+//! Progress messages on stderr for operations that take over a second, and a polling helper.
 //!
-//! A terminal gets a line that counts the seconds and goes away; anything else gets the line once.
+//! A terminal gets a transient line with the elapsed seconds. Other outputs get the line once.
 
 use std::io::{IsTerminal as _, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 
 use crate::output::harmless;
 
-/// What is done sooner needs no words.
+/// Operations faster than this show no progress.
 const QUIET: Duration = Duration::from_secs(1);
-/// Back to the start of the line, and clears it (ECMA-48, EL).
+/// Moves to the start of the line and clears it (ECMA-48, EL).
 const CLEAR: &str = "\r\x1b[K";
 
-/// One thing is told at a time, the outermost.
+/// Whether progress is being shown. Only the outermost operation shows it.
 static TELLING: AtomicBool = AtomicBool::new(false);
 
-/// A step on the way, which stays on the screen.
+/// Prints a permanent progress line.
 pub(crate) fn note(words: impl AsRef<str>) {
     let mut error = std::io::stderr();
     let clear = if error.is_terminal() { CLEAR } else { "" };
-    // Who does not read this still wants the work done.
+    // A closed stderr must not abort the operation.
     let _ = error.write_all(format!("{clear}{}\n", harmless(words.as_ref())).as_bytes());
 }
 
-/// Does `work`, and says `what` if it takes long: "asking the cluster". Results are printed after it, steps by [`note`].
+/// Runs `work` and shows `what` if it is slow. Print results afterwards, and intermediate steps with [`note`].
 pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> T) -> T {
     let (done, ended) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
@@ -47,7 +47,7 @@ pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Does `work` while nothing is told: the screen is somebody else's.
+/// Runs `work` without progress output, for when something else owns the screen.
 pub(crate) fn silently<T>(work: impl FnOnce() -> T) -> T {
     let before = TELLING.swap(true, Ordering::Relaxed);
     let result = work();
@@ -55,7 +55,7 @@ pub(crate) fn silently<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Looks after each `pause` until `look` finds something, or fails. `None`: not within `limit`.
+/// Polls `look` every `pause` until it returns a value or an error. Returns `None` after `limit`.
 pub(crate) fn until<T>(
     limit: Duration,
     pause: Duration,
@@ -71,7 +71,7 @@ pub(crate) fn until<T>(
     }
 }
 
-/// `goes_on` returns after a second, or when the work is done.
+/// Writes progress updates. `goes_on` blocks for a second or until the work finishes.
 fn tell(
     out: &mut impl Write,
     is_terminal: bool,
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_quick_says_nothing_and_a_log_gets_one_line() {
+    fn progress_is_silent_when_fast_and_one_line_in_logs() {
         assert_eq!(told(true, 0), "");
         assert_eq!(told(false, 0), "");
         assert_eq!(told(false, 3), "asking…\n");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_ends_with_what_is_found_with_an_error_or_at_the_limit() {
+    fn polling_ends_on_value_error_or_timeout() {
         let mut looks = 0;
         let third = until(Duration::MAX, Duration::ZERO, || {
             looks += 1;

@@ -1,4 +1,4 @@
-//! `podium release` and `podium bundle`: folders for others, of images that are built and of this very program.
+//! `podium release` and `podium bundle`: package built OS images and this executable for distribution.
 
 use std::env::{self, current_exe};
 use std::fs;
@@ -17,16 +17,16 @@ use serde_json::json;
 
 use crate::{Arguments, output, progress};
 
-/// The key's file, or the key itself, as CI systems hand secrets over.
+/// Environment variable with the signing key's path, or the key itself as CI systems provide it.
 const KEY: &str = "PODIUM_RELEASE_KEY";
-/// Where shells look, below `/usr/local`.
+/// Shell completion paths, relative to `/usr/local`.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "share/bash-completion/completions/podium"),
     (Shell::Fish, "share/fish/vendor_completions.d/podium.fish"),
     (Shell::Zsh, "share/zsh/site-functions/_podium"),
 ];
 
-/// What a release is made of.
+/// Options of `podium release`.
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseArgs {
     /// Directory to create.
@@ -45,7 +45,7 @@ pub(crate) struct ReleaseArgs {
     throw_away_key: bool,
 }
 
-/// What goes into a bundle.
+/// Options of `podium bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct BundleArgs {
     /// Directory to create.
@@ -82,9 +82,9 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         is_thrown_away: throw_away_key,
         url,
     };
-    let sums = progress::during("making the release", || publish::release(&options, &out))?;
+    let sums = progress::during("building the release", || publish::release(&options, &out))?;
     let last = match throw_away_key {
-        true => "Its key is thrown away: the signatures prove nothing.".to_owned(),
+        true => "Signed with a temporary key: the signatures do not prove authenticity.".to_owned(),
         false => format!("cluster.upgradeKeys: [\"{public}\"]"),
     };
     let folder = out.display().to_string();
@@ -106,7 +106,7 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
     let named = progress::during("gathering", || bundle::Bundle::make(&options, local, &out))?;
     for name in &named.always_pulled {
         progress::note(format!(
-            "podium: note: a pod asks the registry of {name} even so: give it `imagePullPolicy: IfNotPresent`"
+            "podium: note: a pod will still contact the registry of {name}; set `imagePullPolicy: IfNotPresent`"
         ));
     }
     let folder = out.display().to_string();
@@ -118,15 +118,16 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
 fn kept_key() -> anyhow::Result<String> {
     match env::var(KEY).unwrap_or_default() {
         none if none.is_empty() => Err(ExitReason::Usage.because(format!(
-            "a release is signed: {KEY} holds a key of `podium image key`, or names its file; to try it without one, --throw-away-key"
+            "a release must be signed: set {KEY} to a key from `podium image key` or its path, or pass \
+             --throw-away-key for a test"
         ))),
         pem if pem.contains("-----BEGIN") => Ok(pem),
-        // Without its value, which may be a key in another form.
-        file => fs::read_to_string(file).with_context(|| format!("{KEY} is no PEM, and no file")),
+        // Omit the value from the error, because it may be a key in another format.
+        file => fs::read_to_string(file).with_context(|| format!("{KEY} is neither a PEM key nor a readable file")),
     }
 }
 
-/// This program with its pages, as below `/usr/local`.
+/// Installs this executable and its man pages in a `/usr/local` layout.
 fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
     let place = |name: &str| -> anyhow::Result<PathBuf> {
         let path = root.join(name);
@@ -135,8 +136,9 @@ fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
     };
     fs::copy(current_exe()?, place("bin/podium")?)?;
     let licence = project.join("LICENSE");
-    fs::copy(&licence, place("share/doc/podium/LICENSE")?)
-        .with_context(|| format!("{}: --project names Podium's checkout", licence.display()))?;
+    fs::copy(&licence, place("share/doc/podium/LICENSE")?).with_context(|| {
+        format!("cannot read {}: --project must point to the Podium source tree", licence.display())
+    })?;
     for (shell, name) in COMPLETIONS {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Arguments::command(), "podium", &mut script);

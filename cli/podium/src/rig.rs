@@ -1,6 +1,4 @@
-//! The commands that are about QEMU itself: clusters in virtual machines of this host, by `--name`.
-//!
-//! What can be asked of any cluster, also of these, is in [`crate::cluster`].
+//! Commands that manage local clusters on this host, selected by `--name`. Commands for any cluster are in [`crate::cluster`].
 
 use std::path::Path;
 
@@ -22,7 +20,7 @@ mod up;
 
 pub(crate) use fault::duration;
 
-/// The rig that is meant if none is named.
+/// The default local cluster name.
 pub(crate) const DEFAULT: &str = "demo";
 
 #[derive(Debug, Subcommand)]
@@ -42,19 +40,18 @@ pub(crate) enum Command {
     Snapshot(snapshot::Command),
 }
 
-/// Which rig.
+/// Options that select a local cluster.
 #[derive(Debug, Args, Clone)]
 pub(crate) struct NameArgs {
     /// Name of the local cluster.
     #[arg(long, global = true, default_value = DEFAULT, value_parser = cluster_name)]
     pub(crate) name: String,
-    /// What names other clusters is understood, and refused with the reason.
+    /// Accepts remote cluster selection flags, only to reject them with an explanation.
     #[arg(long = "context", aliases = ["kubeconfig", "endpoint", "credentials"])]
     #[arg(global = true, hide = true, value_parser = only_rigs)]
     _elsewhere: Option<String>,
 }
 
-/// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Up(options) => up::run(dir, &options),
@@ -66,7 +63,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// The rig of this name, up or down. A folder with only secrets is that of a cluster elsewhere.
+/// Finds a local cluster, running or not. A directory with only credentials belongs to a remote cluster.
 pub(crate) fn find(dir: &Path, name: &str) -> Option<Layout> {
     let layout = dir.is_dir().then(|| Layout::new(dir, name).ok())??;
     let has = |file: &str| layout.cluster().join(file).exists();
@@ -74,5 +71,5 @@ pub(crate) fn find(dir: &Path, name: &str) -> Option<Layout> {
 }
 
 fn only_rigs(_: &str) -> Result<String, &'static str> {
-    Err("this command is only for a rig, whose machines QEMU runs on this host: name one by --name")
+    Err("this command works only on a local cluster: select one with --name")
 }

@@ -1,4 +1,4 @@
-//! Secrets that commands make, and their files.
+//! Generation and storage of secrets for CLI commands.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -6,14 +6,14 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-/// 256 bits that nobody knows.
+/// Returns 256 random bits.
 pub(crate) fn random() -> anyhow::Result<[u8; 32]> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Writes a file that only its owner reads, and never over another. It is on the disk then.
+/// Creates and syncs a file with mode 0600. Fails if the file exists.
 pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
     let written =

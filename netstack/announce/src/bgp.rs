@@ -1,10 +1,10 @@
-//! As much of BGP-4 (RFC 4271) as it takes to tell a router where addresses are: with numbers of four bytes (RFC 6793), IPv6 (RFC 4760)
-//! and communities (RFC 1997).
+//! Announce-only BGP-4 speaker (RFC 4271), the counterpart of MetalLB's BGP mode. Supports 4-byte ASNs (RFC 6793), IPv6 (RFC 4760) and
+//! communities (RFC 1997).
 //!
-//! A session carries the family that it runs on, and its own end is the next hop. It is always opened from here, and what the router
-//! tells is passed over: nothing that comes from it changes this machine.
+//! A session carries routes of its transport's IP family, with the local address as next hop. The node always initiates the connection and
+//! ignores routes received from the router.
 //!
-//! [`Session`] decides, from bytes and time; [`speak`] is its socket.
+//! [`Session`] is the I/O-free state machine; [`speak`] runs it on a socket.
 
 mod message;
 mod session;
@@ -16,29 +16,28 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 pub use session::{CloseReason, Session};
 pub use socket::speak;
 
-/// A router, and what this machine is to it.
+/// The configuration of one BGP peering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Where it listens.
     pub address: SocketAddr,
-    /// The number of its autonomous system.
+    /// The router's autonomous system number.
     pub asn: u32,
-    /// That of this machine.
+    /// This node's autonomous system number.
     pub local_asn: u32,
-    /// What this machine is called among speakers.
+    /// This node's BGP identifier (router ID).
     pub id: Ipv4Addr,
-    /// The longest silence that ends no session, unless the router wants less. At least 3.
+    /// The proposed hold time, at least 3. The router may negotiate a shorter one.
     pub hold_seconds: u16,
 }
 
-/// What is told with an address.
+/// The attributes advertised with a route.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathAttributes {
-    /// At most some dozens.
+    /// BGP communities; at most a few dozen.
     pub communities: Vec<u32>,
-    /// The router shall take it only if no other machine tells one that is not.
+    /// Lowers the route's preference, so that the router uses it only if no node advertises a normal route.
     pub last_resort: bool,
 }
 
-/// The addresses that are here, of both families.
+/// The addresses to advertise, of both IP families.
 pub type Routes = BTreeMap<IpAddr, PathAttributes>;

@@ -1,4 +1,4 @@
-//! Addresses on this machine's own links: the kernel answers ARP and NDP for them as a proxy.
+//! Layer 2 announcement of load balancer addresses with the kernel's proxy ARP and proxy NDP, the counterpart of MetalLB's L2 mode.
 //!
 //! ```text
 //!  neighbour ── who has A? ──► link ── proxy entry ──► here
@@ -6,8 +6,9 @@
 //!                                                 └─ no ───► route A ──► podium-pool, a dummy: dropped
 //! ```
 //!
-//! No such address is ever the machine's own, so none leads to its ports; and none is sent back to the network, so nothing loops.
-//! All of it is in the kernel: it goes on while the node starts anew, and the next one changes the difference.
+//! Announced addresses are never assigned to the machine, so they do not expose host ports. Their packets are never routed back to the
+//! network, so they cannot loop. All state is in the kernel: it survives a restart of the node daemon, which then applies only the
+//! difference.
 
 mod frame;
 
@@ -22,79 +23,70 @@ use podium_link::packet::PacketSocket;
 
 use crate::quorum_contact::QuorumContact;
 
-/// The link that is there for as long as this machine draws an address.
+/// The dummy interface that exists while this machine announces any address.
 pub const SINK: &str = "podium-pool";
-/// How often [`Responder::look`] wants to be called: a link that was down has forgotten what it answered for.
+/// The interval between calls of [`Responder::look`]. An interface loses its proxy entries when it goes down.
 pub const LOOK: Duration = Duration::from_secs(1);
 
-/// A frame may be lost, and the node before may notice a moment late that it has to stop.
+/// The number of gratuitous announcements. A frame may be lost, and the previous announcer may stop slightly late.
 const REPEATS: u8 = 5;
-/// Between two of them, and between a question and the look at its answer: looks that come early do neither.
+/// The minimum delay between gratuitous announcements, and between a probe and the check for replies.
 const SPACING: Duration = Duration::from_millis(500);
 
-/// The addresses that are this machine's to draw.
+/// The load balancer addresses assigned to this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncedAddresses {
-    /// Those that it answers for, on the links whose networks have them.
+    /// Addresses announced by ARP or NDP on the interfaces whose subnets contain them.
     pub answered: BTreeSet<IpAddr>,
-    /// Those that routers send to it.
+    /// Addresses that routers forward to this machine.
     pub routed: BTreeSet<IpAddr>,
 }
 
-/// Why not all is as it should be.
+/// A failure to configure layer 2 announcements.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// Links, routes or neighbours.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    /// A kernel parameter.
     #[error("set {0}")]
     Setting(String, #[source] io::Error),
-    /// A gratuitous frame.
-    #[error("tell the neighbours on {0}")]
+    #[error("send gratuitous ARP or NDP on {0}")]
     Send(String, #[source] io::Error),
 }
 
-/// A link of the machine.
+/// A network interface and its addresses.
 struct Port {
     link: Link,
     addresses: Vec<Cidr>,
 }
 
-/// How often neighbours are still to be told of an address, and from when on.
+/// The remaining gratuitous announcements of an address, and when the next is due.
 #[derive(Clone, Copy, Debug)]
 struct AnnounceSchedule {
     left: u8,
     due: Duration,
 }
 
-/// See the module. Of the network namespace in which it was opened, and is called; calls block, briefly.
+/// Manages proxy ARP and NDP entries. Must be called in the network namespace in which it was opened. Calls block briefly.
 #[derive(Debug)]
 pub struct Responder {
     netlink: Netlink,
     is_port: fn(&Link) -> bool,
     answered: BTreeMap<OnLink, AnnounceSchedule>,
-    /// What the links were last asked for, and when.
+    /// The time and the addresses of the last ARP and NDP probes.
     asked: Option<(Duration, BTreeSet<OnLink>)>,
-    /// What nobody else has answered for.
+    /// Probed addresses for which no other host replied.
     free: BTreeSet<OnLink>,
 }
 
 impl Responder {
-    /// Changes nothing yet. `is_port` says which links lead to other machines.
-    ///
-    /// # Errors
-    /// The kernel gives no socket.
+    /// Opens the netlink socket without changing kernel state. `is_port` selects the interfaces that connect to other machines.
     pub fn open(is_port: fn(&Link) -> bool) -> Result<Self, LinkError> {
         let (answered, free) = (BTreeMap::new(), BTreeSet::new());
         Ok(Self { netlink: Netlink::open()?, is_port, answered, asked: None, free })
     }
 
-    /// Makes the kernel draw these addresses and no others, as far as the node's standing allows. Gives the networks of the links that
-    /// have a carrier. `now` is monotonic.
-    ///
-    /// # Errors
-    /// The kernel refuses; the next look does the rest.
+    /// Announces exactly these addresses, as far as the node's contact with the quorum allows. Returns the subnets of the interfaces that
+    /// have a carrier. `now` is monotonic. After an error, the next call completes the work.
     pub fn look(
         &mut self,
         drawn: &AnnouncedAddresses,
@@ -104,7 +96,7 @@ impl Responder {
         let links = self.netlink.links()?;
         let sink = links.iter().find(|link| link.name == SINK).map(|link| link.index);
         let ports = self.ports(links)?;
-        // Without the sink nothing here is answered for: entries that there are, are somebody else's.
+        // Without the dummy interface, any existing proxy entries belong to another program.
         if sink.is_some() || *drawn != AnnouncedAddresses::default() {
             let places = places(&drawn.answered, &ports);
             let places = self.allowed(places, standing, &ports, now)?;
@@ -131,7 +123,7 @@ impl Responder {
         Ok(ports)
     }
 
-    /// Those of the places at which this node may answer. While it is not sure, it asks who else does.
+    /// Selects the entries that this node may announce. Without quorum contact, probes for other announcers.
     fn allowed(
         &mut self,
         places: BTreeSet<OnLink>,
@@ -156,7 +148,7 @@ impl Responder {
         Ok(if standing == QuorumContact::Alone { &places & &self.free } else { BTreeSet::new() })
     }
 
-    /// Leads these addresses into the sink, whose index it gives. What is not answered for any more ends first, or its packets would loop.
+    /// Routes the addresses to the dummy interface and returns its index. Removes stale proxy entries first, or their packets would loop.
     fn route(
         &mut self,
         sink: Option<u32>,
@@ -188,7 +180,7 @@ impl Responder {
         Ok(sink)
     }
 
-    /// Answers at these places, and tells the neighbours of those that are new to the kernel or to this process.
+    /// Adds proxy entries, and sends gratuitous announcements for those that are new to the kernel or to this process.
     fn answer(
         &mut self,
         places: &BTreeSet<OnLink>,
@@ -220,7 +212,7 @@ impl Responder {
     }
 }
 
-/// Where addresses belong: on the links that are in their networks. One that the machine has itself is left to it.
+/// Pairs each address with the interfaces whose subnets contain it. Skips the machine's own addresses.
 fn places(addresses: &BTreeSet<IpAddr>, ports: &[Port]) -> BTreeSet<OnLink> {
     let own = || ports.iter().flat_map(|port| &port.addresses);
     let foreign = addresses.iter().filter(|address| own().all(|it| it.address != **address));
@@ -241,7 +233,7 @@ fn route(address: IpAddr, link: u32) -> Route {
     Route { destination, gateway: None, link, preferred_source: None, metric: 0, onlink: false }
 }
 
-/// A proxy waits up to 0.8 s by default, so that an owner is heard first. There is no owner.
+/// Disables the proxy delay (up to 0.8 s by default). It lets an address's owner reply first, and these addresses have no owner.
 fn answer_at_once(link: &Link, address: IpAddr) -> Result<(), LinkError> {
     let set = |name: String, value: &str| {
         std::fs::write(format!("/proc/sys/net/{name}"), value)
@@ -252,7 +244,7 @@ fn answer_at_once(link: &Link, address: IpAddr) -> Result<(), LinkError> {
         return set(format!("ipv4/neigh/{name}/proxy_delay"), "0");
     }
     set(format!("ipv6/neigh/{name}/proxy_delay"), "0")?;
-    // That of all links: only by it are solicitations answered that are sent to the address itself, as those are that confirm it.
+    // Only the `all` setting makes the kernel answer unicast solicitations, which confirm reachability.
     set("ipv6/conf/all/proxy_ndp".to_owned(), "1")
 }
 

@@ -1,11 +1,10 @@
-//! Draws the packets of addresses to this machine, which does not have them.
+//! Announcement of load balancer addresses to the network, the counterpart of MetalLB's speaker.
 //!
-//! - [`layer2`]: the kernel answers ARP and NDP for them, and neighbours are told when it begins to.
-//! - [`bgp`]: routers are told a route for each.
-//! - [`quorum_contact`]: how far a node that hears too few voters may believe that an address is still its own.
+//! - [`layer2`]: proxy ARP and NDP, with gratuitous announcements.
+//! - [`bgp`]: a host route for each address.
+//! - [`quorum_contact`]: fencing of a node that cannot reach a majority of voters.
 //!
-//! Deliberately elsewhere: which addresses those are (the leader's `podium_controllers::load_balancer`), and what becomes of their packets
-//! (`podium-dataplane`).
+//! The leader assigns the addresses (`podium_controllers::load_balancer`), and `podium-dataplane` forwards their packets.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

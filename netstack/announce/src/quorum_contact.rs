@@ -1,39 +1,39 @@
-//! How far a node may believe its copy of the state.
+//! Fencing of address announcements on a node that has lost contact with the quorum.
 //!
-//! Voters that it does not hear may be a majority, and give its addresses to another node; or they are dead, and nobody else will
-//! answer for them. It cannot know which. So it stops before the first can happen, and goes on when its link shows the second.
+//! The unreachable voters may form a majority and reassign the node's addresses, or they may be down, so that no other node will announce
+//! them. The node cannot tell which. It pauses before a reassignment is possible, and resumes if probes find no other announcer.
 //!
 //! ```text
-//!         most voters unheard for `pause`           and for `alone`
+//!         majority unreachable for `pause`          and for `alone`
 //!  Sure ──────────────────────────────────► Paused ─────────────────► Alone
 //!    ▲                                        │                         │
-//!    └────────────────────────────────────────┴─────────────────────────┘ they are heard, and the copy has caught up
+//!    └────────────────────────────────────────┴─────────────────────────┘ contact is restored and the cache has caught up
 //! ```
 
 use std::time::Duration;
 
-/// See the module.
+/// The state of a node's contact with a majority of voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumContact {
-    /// What its copy says is so.
+    /// The node's cached assignments are current.
     Sure,
-    /// Another node may be about to take over. Neighbours that know this one already go on sending to it.
+    /// Another node may be about to take over. Hosts that have cached this node's MAC address keep sending to it.
     Paused,
-    /// Another would have taken over by now: what nobody answers for is still this node's.
+    /// Any takeover would have finished, so the node resumes announcing addresses that no other host answers for.
     Alone,
 }
 
-/// When a standing begins, after most voters were last heard.
+/// State transition delays, measured from the last contact with a majority of voters.
 #[derive(Clone, Copy, Debug)]
 pub struct ContactTimeouts {
-    /// Less than the others wait until they take a node for dead.
+    /// Must be shorter than the time after which the cluster declares a node dead.
     pub pause: Duration,
-    /// More than that and an election together.
+    /// Must be longer than the time to declare a node dead plus a leader election.
     pub alone: Duration,
 }
 
 impl ContactTimeouts {
-    /// The standing of a node that has not been sure for so long.
+    /// The state after the given time without quorum contact.
     #[must_use]
     pub fn after(self, silence: Duration) -> QuorumContact {
         match silence {
@@ -44,7 +44,7 @@ impl ContactTimeouts {
     }
 }
 
-/// For how long a majority of the voters has not been heard, given that of each; a voter hears itself.
+/// Returns how long a majority of voters has been unreachable, given the duration for each voter. A voter's own duration is zero.
 #[must_use]
 pub fn silence_of_most(mut each: Vec<Duration>) -> Duration {
     each.sort_unstable_by(|one, other| other.cmp(one));
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_majority_that_is_not_heard_can_take_an_address_away() {
+    fn only_an_unreachable_majority_counts_as_lost_contact() {
         let most = |each: &[u64]| {
             silence_of_most(each.iter().copied().map(Duration::from_secs).collect()).as_secs()
         };

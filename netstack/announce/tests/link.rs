@@ -1,4 +1,4 @@
-//! ARP and NDP between real kernels: two machines and a client on one Ethernet, each a network namespace. Needs root.
+//! ARP and NDP tests against the kernel: two machines and a client, each a network namespace on one bridge. Needs root.
 
 #[allow(dead_code, reason = "the data path's own tests use the rest")]
 #[path = "../../dataplane/tests/kernel/namespace.rs"]
@@ -15,7 +15,7 @@ use podium_link::netlink::{Netlink, OnLink};
 
 use self::namespace::{LIMIT, Namespace, write_setting};
 
-/// Answers come within the call that asks; one that has not come by now does not.
+/// The wait for a reply that is not expected. The kernel delivers replies during the system call that sends the probe.
 const NO_ANSWER: Duration = Duration::from_millis(300);
 const ADDRESSES: [&str; 2] = ["192.0.2.200", "fd00::200"];
 
@@ -26,7 +26,7 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// One with `eth0` on the bridge of this one; the number ends its addresses, that of the hardware too.
+    /// Creates a namespace with `eth0` on this namespace's bridge. Its IP and MAC addresses end in `number`.
     fn attach(&self, number: u8) -> Self {
         let host = Self::new();
         host.run(|| {
@@ -52,13 +52,13 @@ impl Namespace {
         host
     }
 
-    /// The number of the machine that it takes an address to be at.
+    /// The number of the machine that the neighbour cache holds for `address`.
     fn believes(&self, address: &str) -> Option<u8> {
         let entry = self.ip(&format!("neighbour show {address}"));
         entry.split_once("lladdr 02:00:00:00:00:0")?.1[..1].parse().ok()
     }
 
-    /// The same, asked anew.
+    /// Resolves `address` again and returns the number of the machine that replied.
     fn finds(&self, address: &str) -> Option<u8> {
         self.run(|| {
             let mut netlink = Netlink::open().expect("rtnetlink");
@@ -87,7 +87,7 @@ impl Machine {
         let answered = addresses.iter().copied().map(parsed).collect();
         let drawn = AnnouncedAddresses { answered, ..AnnouncedAddresses::default() };
         self.now += LOOK;
-        // Not every kernel has dummies. A bridge without ports drops as well, and is kept.
+        // Some kernels lack dummy interfaces. An empty bridge also drops packets, and the responder reuses it.
         if !addresses.is_empty() && !self.namespace.ip("link").contains(SINK) {
             self.namespace.ip(&format!("link add name {SINK} type bridge"));
         }
@@ -109,7 +109,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The Ethernet, the machines 1 and 2, and the client.
+/// Creates the bridge, machines 1 and 2, and the client.
 fn lan() -> (Namespace, Machine, Machine, Namespace) {
     let lan = Namespace::new();
     lan.ip("link add name lan up type bridge mcast_snooping 0");
@@ -118,7 +118,7 @@ fn lan() -> (Namespace, Machine, Machine, Namespace) {
 }
 
 #[test]
-fn an_address_is_answered_for_where_it_belongs_and_moves_without_being_asked_for() {
+fn address_is_announced_on_its_subnet_and_moves_gratuitously() {
     let (_lan, mut one, mut two, client) = lan();
     let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Sure);
     assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);
@@ -134,7 +134,7 @@ fn an_address_is_answered_for_where_it_belongs_and_moves_without_being_asked_for
 }
 
 #[test]
-fn what_no_service_takes_reaches_no_port_of_the_machine_and_does_not_leave_it() {
+fn non_service_traffic_is_neither_delivered_nor_forwarded() {
     let (_lan, mut one, _two, client) = lan();
     let listener = one.namespace.run(|| TcpListener::bind("[::]:7")).expect("a port");
     one.look(&ADDRESSES, QuorumContact::Sure);
@@ -151,7 +151,7 @@ fn what_no_service_takes_reaches_no_port_of_the_machine_and_does_not_leave_it() 
 }
 
 #[test]
-fn a_new_process_finds_what_the_last_one_left_and_a_link_that_was_down_answers_again() {
+fn announcements_survive_restart_and_link_flap() {
     let (_lan, mut one, _two, client) = lan();
     one.look(&ADDRESSES, QuorumContact::Sure);
     let mut one = Machine::new(one.namespace);
@@ -168,7 +168,7 @@ fn a_new_process_finds_what_the_last_one_left_and_a_link_that_was_down_answers_a
 }
 
 #[test]
-fn a_machine_in_doubt_stops_and_goes_on_only_with_what_nobody_else_answers_for() {
+fn isolated_node_pauses_then_resumes_only_unclaimed_addresses() {
     let (_lan, mut one, mut two, client) = lan();
     one.look(&ADDRESSES, QuorumContact::Sure);
     one.look(&ADDRESSES, QuorumContact::Paused);

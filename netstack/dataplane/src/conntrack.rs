@@ -1,10 +1,10 @@
-//! Flows of datagrams that the kernel remembers (conntrack), and that a service sent to what is no longer its endpoint.
+//! Cleanup of stale UDP conntrack entries after Service endpoints change, as in kube-proxy.
 //!
-//! A client that keeps its port would be sent there for as long as it sends. What is forgotten begins anew with the next datagram, at
-//! an endpoint of now. Connections of TCP stay: they have two ends that know of them, and the table `podium` resets those of pods
-//! that are gone.
+//! A client that keeps its source port would otherwise be sent to the removed endpoint indefinitely. Once the entry is deleted, the next
+//! datagram selects a current endpoint. TCP entries are kept: both peers hold connection state, and the `podium` table resets connections
+//! to deleted pods.
 //!
-//! The names and numbers are those of the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
+//! Constants are from the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,13 +17,13 @@ use crate::services::{Endpoint, Protocol, ServiceAddress, ServiceRow, ServiceTab
 /// `NFNL_SUBSYS_CTNETLINK`, and `IPCTNL_MSG_CT_GET` and `_DELETE` in it.
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
-/// `ctattr_type`: both directions of a flow, and the number that tells it from a later one that looks the same.
+/// `ctattr_type`: the two tuples of a flow, and the ID that distinguishes it from a later flow with the same tuples.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const ID: u16 = 12;
 
-/// Whether this change takes an endpoint from a service of datagrams, or gives it its first: what was sent to a port of the node before
-/// that would go on ending at the node.
+/// Returns whether the change removes an endpoint from a UDP Service or creates its entry. Flows to a node port that predate the entry
+/// would keep terminating at the node.
 pub(crate) fn may_be_stale(
     service: &ServiceAddress,
     before: Option<&ServiceRow>,
@@ -33,14 +33,14 @@ pub(crate) fn may_be_stale(
     service.protocol == Protocol::Udp && before.is_none_or(|row| !row.all_endpoints().all(stays))
 }
 
-/// One flow as the kernel tells it.
+/// A conntrack entry.
 #[derive(Debug, PartialEq, Eq)]
 struct Flow<'a> {
-    /// Where the client sends.
+    /// The original destination.
     to: ServiceAddress,
-    /// Who answers.
+    /// The source of replies.
     from: Endpoint,
-    /// By what the kernel finds it.
+    /// The encoded original tuple, which identifies the entry for deletion.
     original: &'a [u8],
     id: &'a [u8],
 }
@@ -58,7 +58,7 @@ impl<'a> Flow<'a> {
         })
     }
 
-    /// Only services rewrite destinations. One that is forgotten without need costs nothing: it is made again as it was.
+    /// Assumes that only Services use DNAT. Deleting an entry needlessly is harmless, because the next packet recreates it.
     fn is_stale(&self, services: &ServiceTable) -> bool {
         let is_rewritten = (self.to.address, self.to.port) != (self.from.address, self.from.port);
         self.to.protocol == Protocol::Udp
@@ -79,7 +79,7 @@ fn ends(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEnd
     Some((protocol, (address(source)?, port(2)?), (address(source + 1)?, port(3)?)))
 }
 
-/// Has the kernel forget the flows of datagrams whose service no longer has their endpoint.
+/// Deletes the UDP conntrack entries whose endpoint no longer belongs to their Service.
 pub(crate) fn forget_stale(
     socket: &NftSocket,
     family: Family,
@@ -92,7 +92,7 @@ pub(crate) fn forget_stale(
             it.nested(ORIGINAL, flow.original).bytes(ID, flow.id);
         });
         match socket.ask(&forget) {
-            // It has ended by itself.
+            // The entry has already expired.
             Err(NftError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
             asked => asked?,
         }
@@ -123,7 +123,7 @@ mod tests {
         all.iter().map(endpoint).collect()
     }
 
-    /// As the kernel writes it, after the headers.
+    /// Encodes a conntrack entry as the kernel does, without the netlink headers.
     fn told(protocol: Protocol, to: FlowEndpoint, answers: FlowEndpoint) -> Vec<u8> {
         let bytes = message::request(Family::V4.number(), GET, 0, |it| {
             for (kind, source, destination) in [(ORIGINAL, CLIENT, to), (REPLY, answers, CLIENT)] {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_datagrams_to_what_is_no_endpoint_any_more_are_moved() {
+    fn only_udp_flows_to_removed_endpoints_are_stale() {
         let (udp, tcp) = (Protocol::Udp, Protocol::Tcp);
         let services = ServiceTable::from([(service(udp), endpoints(&[3]))]);
         let elsewhere = (IpAddr::from([10, 96, 0, 51]), 53);
@@ -151,9 +151,9 @@ mod tests {
             (udp, SERVICE, pod(3), false),
             (udp, SERVICE, pod(4), true),
             (tcp, SERVICE, pod(4), false),
-            // Its service is gone.
+            // The Service was deleted.
             (udp, elsewhere, pod(3), true),
-            // No service is between these.
+            // A direct flow that uses no Service.
             (udp, pod(4), pod(4), false),
         ] {
             let message = told(protocol, to, answers);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_are_looked_at_only_when_a_service_of_datagrams_begins_or_loses_an_endpoint() {
+    fn cleanup_runs_only_for_new_udp_services_or_removed_endpoints() {
         let (udp, tcp) = (Protocol::Udp, Protocol::Tcp);
         for (protocol, after, expected) in [
             (udp, vec![2, 3, 4], false),
@@ -184,7 +184,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(0u8.., 0..200)) {
+        fn parser_never_panics(bytes in proptest::collection::vec(0u8.., 0..200)) {
             let _ = (Flow::parse(Family::V4, &bytes), Flow::parse(Family::V6, &bytes));
         }
     }

@@ -1,4 +1,4 @@
-//! The two families of addresses, and what a node has of each.
+//! IP families and the node's address ranges in each.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,23 +6,20 @@ use podium_link::Cidr;
 
 use crate::nft::message::{FAMILY_IPV4, FAMILY_IPV6};
 
-/// A family of addresses.
+/// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// That of an address.
     #[must_use]
     pub fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// netfilter's number for it.
+    /// The netfilter protocol family number.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::V4 => FAMILY_IPV4,
@@ -30,7 +27,7 @@ impl Family {
         }
     }
 
-    /// How long an address is.
+    /// The address length in bits.
     pub(crate) fn bits(self) -> u8 {
         match self {
             Self::V4 => 32,
@@ -38,7 +35,7 @@ impl Family {
         }
     }
 
-    /// All its addresses.
+    /// The range of all addresses (/0).
     pub(crate) fn everything(self) -> Cidr {
         match self {
             Self::V4 => Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
@@ -46,7 +43,7 @@ impl Family {
         }
     }
 
-    /// The address with which these bytes begin.
+    /// Reads an address from the start of `bytes`.
     pub(crate) fn address(self, bytes: &[u8]) -> Option<IpAddr> {
         match self {
             Self::V4 => bytes.first_chunk::<4>().copied().map(IpAddr::from),
@@ -55,7 +52,7 @@ impl Family {
     }
 }
 
-/// An address as packets have it.
+/// The address in network byte order.
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
@@ -63,45 +60,44 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The range of this address alone.
+/// The host prefix (/32 or /128) of an address.
 pub(crate) fn alone(address: IpAddr) -> Cidr {
     Cidr::new(address, Family::of(address).bits())
 }
 
-/// A node's addresses of one family.
+/// A node's address ranges in one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FamilyConfig {
-    /// The node's part of the pod addresses; its first address is the node's own.
+    /// The node's pod CIDR. Its first host address belongs to the node.
     pub node_pods: Cidr,
-    /// All pod addresses of the cluster. They may become more: [`crate::Dataplane::apply_network`].
+    /// The cluster CIDR, which [`crate::Dataplane::apply_network`] can enlarge.
     pub cluster_pods: Cidr,
-    /// The cluster's own range of service addresses. Others may come: [`crate::Dataplane::apply_ranges`].
+    /// The primary Service CIDR. [`crate::Dataplane::apply_ranges`] adds others.
     pub services: Cidr,
-    /// The cluster's DNS address, if it has one of this family: every node answers it itself.
+    /// The cluster DNS address in this family, if any. Every node serves it locally.
     pub dns: Option<IpAddr>,
 }
 
 impl FamilyConfig {
-    /// Which family it is of.
     #[must_use]
     pub fn family(&self) -> Family {
         Family::of(self.node_pods.address)
     }
 
-    /// The node's own address among the pods'.
+    /// The node's own address in its pod CIDR.
     #[must_use]
     pub fn node_address(&self) -> IpAddr {
         node_address(self.node_pods)
     }
 
-    /// A range or address in it that is of the other family.
+    /// Finds a configured range or address of the wrong IP family.
     pub(crate) fn stray(&self) -> Option<Cidr> {
         let mut others = [self.cluster_pods, self.services].into_iter().chain(self.dns.map(alone));
         others.find(|range| Family::of(range.address) != self.family())
     }
 }
 
-/// A node's own address in its part of the pod addresses: the first.
+/// The node's own address in its pod CIDR: the first host address.
 #[must_use]
 pub fn node_address(node_pods: Cidr) -> IpAddr {
     match node_pods.network().address {

@@ -1,4 +1,5 @@
-//! The node's data path: pods' links, the pod network's routes, and services, all programmed into the kernel over netlink.
+//! The node's dataplane: pod interfaces, pod routes and Services, programmed into the kernel over netlink. It is the counterpart of a CNI
+//! plugin and of kube-proxy's nftables mode.
 //!
 //! ```text
 //!  pod ── eth0 ─┬─ veth ── route to it ─── routing ── uplink (masqueraded if it leaves the cluster)
@@ -9,14 +10,13 @@
 //!                                             └─ raw: look-ups at the DNS address are not tracked
 //! ```
 //!
-//! Packets never pass through this code. [`Dataplane`] is level-triggered: every call says what should be, reads or remembers
-//! what is, and tells the kernel the difference, as one transaction where nf_tables is concerned. A restarted node opens the
-//! data path again and finds it as it was; nothing is flushed.
+//! Packets never pass through this code. [`Dataplane`] is level-triggered: each call takes the desired state and applies the difference, in
+//! one transaction for nf_tables. A restarted node daemon adopts the existing kernel state without flushing it.
 //!
-//! Deliberately elsewhere: which endpoints a service has (the node computes a [`ServiceTable`] from its watch), the
-//! machine's own address (PID 1), and names (`podium-dns`). The way to other nodes' pods is [`overlay`]'s.
+//! The node daemon computes the [`ServiceTable`], PID 1 configures the machine's own address, `podium-dns` serves DNS, and [`overlay`]
+//! routes to pods on other nodes.
 //!
-//! Invariants: no address translation between pods and nodes; a service's endpoints change for all packets at once.
+//! Invariants: there is no NAT between pods and nodes, and a Service's endpoints change atomically.
 
 mod conntrack;
 mod ip_family;
@@ -42,37 +42,33 @@ use crate::nft::failed;
 use crate::nft::socket::NftSocket;
 use crate::service_proxy::{PreviousRows, Table};
 
-/// The link that holds the node's addresses inside the cluster.
+/// The interface that holds the node's cluster-internal addresses.
 pub const NODE_LINK: &str = "podium0";
 
-/// What a node's data path is made for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataplaneConfig {
-    /// At most one of each family. The other may come later: [`Dataplane::add_family`].
+    /// At most one entry per IP family. [`Dataplane::add_family`] can add the second later.
     pub families: Vec<FamilyConfig>,
-    /// The largest packet of pods, in bytes.
+    /// The MTU of pod interfaces.
     pub mtu_bytes: u32,
 }
 
-/// Why the kernel's data path could not be read or changed.
+/// A failure to read or program the kernel's network state.
 #[derive(Debug, thiserror::Error)]
 pub enum DataplaneError {
-    /// An address of a family that the node has not, or ranges that do not go with those that it has.
-    #[error("{0} does not go with this node's addresses")]
+    /// An address of an IP family that is not configured, or a range that conflicts with the configured ones.
+    #[error("{0} does not match this node's IP families or pod CIDRs")]
     Family(Cidr),
-    /// Links, addresses or routes.
     #[error("program links and routes")]
     Route(#[from] NetlinkError),
-    /// Services.
     #[error("program nf_tables: {what}")]
     Nft {
-        /// What was being done.
+        /// The operation that failed.
         what: &'static str,
-        /// The kernel's reason.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// One of the kernel's settings could not be written.
+    /// A sysctl could not be written.
     #[error("write {0}")]
     Setting(String, #[source] std::io::Error),
     /// A pod's network namespace could not be entered.
@@ -80,30 +76,30 @@ pub enum DataplaneError {
     Namespace(String, #[source] std::io::Error),
 }
 
-/// The kernel's data path, of the network namespace in which it was opened. Calls block, briefly.
+/// The dataplane of the network namespace in which it was opened. Calls block briefly.
 #[derive(Debug)]
 pub struct Dataplane {
     netlink: Netlink,
     socket: NftSocket,
     tables: BTreeMap<Family, Table>,
     mtu_bytes: u32,
-    /// What it was told, for a family that is added. Until then the kernel keeps what an earlier node left.
+    /// The desired state, kept for an IP family that is added later. While `None`, the kernel keeps the previous process's state.
     services: Option<ServiceTable>,
     ranges: Option<BTreeSet<Cidr>>,
     nodes: Option<BTreeSet<IpAddr>>,
-    /// Flows of these families may still go to former endpoints. An earlier node may have left some.
+    /// IP families that may have stale conntrack entries, possibly left by a previous process.
     flows_due: BTreeSet<Family>,
-    /// The namespaces of connected pods by their links' names. One that nobody else holds any more ends with the pod's
-    /// link, at [`Dataplane::detach_pod`].
+    /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference, which destroys a
+    /// namespace that has no other.
     pods: BTreeMap<String, OwnedFd>,
 }
 
 impl Dataplane {
-    /// Makes the node's link, addresses, routes and base rules if they are missing. The services that an earlier node programmed
-    /// stay until this one is told of services.
+    /// Creates the node's interface, addresses, routes and base rules if missing. Services programmed by a previous process remain until
+    /// the first Service update.
     ///
     /// # Errors
-    /// The kernel lacks a module, or refuses.
+    /// A kernel module is missing, or the kernel rejects a request.
     pub fn open(config: DataplaneConfig) -> Result<Self, DataplaneError> {
         let mut dataplane = Self {
             netlink: Netlink::open()?,
@@ -120,10 +116,11 @@ impl Dataplane {
         Ok(dataplane)
     }
 
-    /// Opens a family, or finds it open, and programs what has been said of its services, ranges and nodes.
+    /// Enables an IP family and programs its known Services, ranges and nodes. Idempotent.
     ///
     /// # Errors
-    /// It is open with other pod addresses; or the kernel refuses, and the next call does the rest.
+    /// The family is already enabled with a different pod CIDR, or the kernel rejects a request, in which case the next call completes the
+    /// work.
     pub fn add_family(&mut self, mut config: FamilyConfig) -> Result<(), DataplaneError> {
         if let Some(stray) = config.stray() {
             return Err(DataplaneError::Family(stray));
@@ -147,11 +144,8 @@ impl Dataplane {
         self.settle_services(&PreviousRows::new())
     }
 
-    /// Makes the kernel serve `desired` and nothing else, and returns how many rows are not what it was last told. This looks at every
-    /// row; [`Dataplane::change_services`] does not.
-    ///
-    /// # Errors
-    /// As that.
+    /// Replaces all Service entries with `desired` and returns the number changed. Unlike [`Dataplane::change_services`], it compares every
+    /// entry. Errors are handled in the same way.
     pub fn apply_services(&mut self, desired: &ServiceTable) -> Result<usize, DataplaneError> {
         let known = self.services.iter().flat_map(ServiceTable::keys);
         let mut changes: ServiceChanges = known.map(|service| (*service, None)).collect();
@@ -159,11 +153,11 @@ impl Dataplane {
         self.change_services(changes)
     }
 
-    /// Changes rows, in one transaction for each family, and returns how many were otherwise before. The first call says all there is:
-    /// what else an earlier node has left goes. Flows of datagrams to former endpoints move to others.
+    /// Updates Service entries in one transaction per IP family and returns the number changed. The first call must list all entries,
+    /// because it removes any others left by a previous process. UDP flows to removed endpoints move to current ones.
     ///
     /// # Errors
-    /// The kernel refuses. The changes are remembered, and the next call, with or without more, makes up for it.
+    /// The kernel rejects the update. The changes are kept, and the next call retries them.
     pub fn change_services(&mut self, changes: ServiceChanges) -> Result<usize, DataplaneError> {
         let services = self.services.get_or_insert_default();
         let mut former = PreviousRows::new();
@@ -185,7 +179,7 @@ impl Dataplane {
 
     fn settle_services(&mut self, former: &PreviousRows) -> Result<(), DataplaneError> {
         let Some(services) = &self.services else { return Ok(()) };
-        // Every table must hear of the changes, whatever became of the one before.
+        // Update every table, even if an earlier one failed.
         let mut result = Ok(());
         for table in self.tables.values_mut() {
             result = result.and(table.serve(&self.socket, services, former));
@@ -194,17 +188,15 @@ impl Dataplane {
         for family in self.tables.keys() {
             if self.flows_due.contains(family) {
                 conntrack::forget_stale(&self.socket, *family, services)
-                    .map_err(failed("move flows"))?;
+                    .map_err(failed("delete stale conntrack entries"))?;
                 self.flows_due.remove(family);
             }
         }
         Ok(())
     }
 
-    /// Says in which ranges, beside the config's, service addresses are: who asks one there that no service has is refused at once.
-    ///
-    /// # Errors
-    /// The kernel refuses; then the next call does all of it again.
+    /// Sets the additional Service CIDRs. Connections to unassigned addresses in them are rejected immediately. After an error, the next
+    /// call retries the whole update.
     pub fn apply_ranges(&mut self, desired: &BTreeSet<Cidr>) -> Result<(), DataplaneError> {
         self.ranges = Some(desired.clone());
         self.settle_ranges()
@@ -225,10 +217,10 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Says which addresses pods have now, where that is not what the family was opened with. A node that starts anew finds it so.
+    /// Changes the cluster CIDR of an enabled IP family. The change survives a restart of the node daemon.
     ///
     /// # Errors
-    /// It does not hold the node's part of a family that is open; or the kernel refuses, and the next call does all of it again.
+    /// The range does not contain the node's pod CIDR, or the kernel rejects the update, in which case the next call retries it.
     pub fn apply_network(&mut self, cluster_pods: Cidr) -> Result<(), DataplaneError> {
         let table = self.tables.get_mut(&Family::of(cluster_pods.address));
         let table = table.filter(|it| cluster_pods.contains(it.config.node_pods.address));
@@ -241,10 +233,7 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Says which addresses are nodes': pods reach those without masquerade.
-    ///
-    /// # Errors
-    /// The kernel refuses; then the next call does the rest.
+    /// Sets the node addresses, which pods reach without masquerading. After an error, the next call completes the work.
     pub fn apply_nodes(&mut self, desired: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
         self.nodes = Some(desired.clone());
         self.settle_nodes()
@@ -255,10 +244,10 @@ impl Dataplane {
         self.tables.values_mut().try_for_each(|table| table.apply_nodes(&self.socket, nodes))
     }
 
-    /// Connects a pod's network namespace, or finds it connected and gives it the addresses that it lacks.
+    /// Attaches a pod's network namespace, or adds the missing addresses if it is already attached.
     ///
     /// # Errors
-    /// An address is of a family that is not open, the kernel refuses, or the namespace cannot be entered.
+    /// An address's IP family is not enabled, the kernel rejects a request, or the namespace cannot be entered.
     pub fn attach_pod(&mut self, pod: &PodLink<'_>) -> Result<(), DataplaneError> {
         let own = |address: &IpAddr| {
             let table = self.tables.get(&Family::of(*address));
@@ -274,10 +263,7 @@ impl Dataplane {
         pod.addresses.iter().try_for_each(|address| service_proxy::add_pod(&self.socket, *address))
     }
 
-    /// Disconnects a pod, by the name of its link and its addresses. One that is not connected is no error.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Detaches a pod, given its interface name and addresses. Succeeds if the pod is not attached.
     pub fn detach_pod(&mut self, link: &str, addresses: &[IpAddr]) -> Result<(), DataplaneError> {
         addresses
             .iter()
@@ -289,11 +275,8 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Sets the largest packet of all pods, in bytes: of those that were attached, and of those to come. Returns how many
-    /// links were changed.
-    ///
-    /// # Errors
-    /// The kernel refuses one of them, or its namespace cannot be entered; the others are changed.
+    /// Sets the MTU of current and future pods, and returns the number of interfaces changed. If one pod fails, the others are still
+    /// updated.
     pub fn apply_mtu(&mut self, mtu_bytes: u32) -> Result<usize, DataplaneError> {
         self.mtu_bytes = mtu_bytes;
         let (mut changed, mut refused) = (0, None);
@@ -306,10 +289,7 @@ impl Dataplane {
         refused.map_or(Ok(changed), Err)
     }
 
-    /// The addresses of all connected pods, by the names of their links; IPv4 is first.
-    ///
-    /// # Errors
-    /// The kernel does not answer.
+    /// The addresses of all attached pods by interface name, IPv4 first.
     pub fn attached(&mut self) -> Result<BTreeMap<String, Vec<IpAddr>>, DataplaneError> {
         let links = self.netlink.links()?.into_iter();
         let pods = links.filter(|link| link.name.starts_with(pods::LINK_PREFIX));

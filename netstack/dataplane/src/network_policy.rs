@@ -1,22 +1,22 @@
-//! The node's filter: which packets may come to pods and leave them. The tables `podium-filter`, one for each family.
+//! NetworkPolicy enforcement in nftables, with one `podium-filter` table per IP family.
 //!
 //! ```text
-//!  from a pod ─ its own address? ─┐                       ┌─ to the node ─ the pod's egress
-//!                                 ├─ services rewrite it ─┤
-//!  from outside ─ not to a pod's  ┘                       └─ through it ─ marked as judged? ─ the client's egress ─ the server's
-//!                 or a Service's address?                                                     ingress ─ mark it
+//!  from a pod ─ source check ─────┐                ┌─ to the node ─ the pod's egress rules
+//!                                 ├─ Service DNAT ─┤
+//!  from outside ─ drop if sent to ┘                └─ forwarded ─ already marked? ─ client egress ─ server ingress ─ mark
+//!                 a pod or cluster IP
 //! ```
 //!
-//! [`PolicyFilter::apply`] takes all [`Rules`] and tells the kernel what differs, in one transaction for each family. Pods that are
-//! allowed the same share a chain, so a pod that comes is elements of sets and no rule.
+//! [`PolicyFilter::apply`] takes the complete [`Rules`] and applies the difference in one transaction per family. Pods with identical rules
+//! share a chain, so a new pod only adds set elements.
 //!
-//! A connection is judged once, and gets the filter's generation as its mark. A change that takes anything away begins a new
-//! generation: the next packet of each connection, in whichever direction, is judged as the connection's first would be now.
+//! A connection is evaluated once and gets the current generation as its conntrack mark. A change that revokes any access starts a new
+//! generation, so that each connection is evaluated again at its next packet in either direction.
 //!
-//! Deliberately elsewhere: what policies mean (`podium-network-policy`), and which rules follow from them (`podium-network-policy-rules`).
+//! `podium-network-policy` defines the semantics of policies, and `podium-network-policy-rules` compiles them to rules.
 //!
-//! Invariants: whatever is missing in a set closes, so a pod is closed until it is known; a table is never without its rules, not
-//! when another process takes over either; the marks of connections are the filter's alone.
+//! Invariants: a missing set element denies, so an unknown pod is isolated; a table always has its rules, even while a new process takes
+//! over; nothing else uses conntrack marks.
 
 mod base_chains;
 mod contents;
@@ -36,7 +36,7 @@ use crate::{DataplaneError, Family};
 
 use table::Table;
 
-/// The filter of the network namespace in which it was opened. Calls block, briefly.
+/// The NetworkPolicy filter of the network namespace in which it was opened. Calls block briefly.
 #[derive(Debug)]
 pub struct PolicyFilter {
     socket: NftSocket,
@@ -44,19 +44,13 @@ pub struct PolicyFilter {
 }
 
 impl PolicyFilter {
-    /// Changes nothing yet: what an earlier process has programmed stays in force.
-    ///
-    /// # Errors
-    /// The kernel has no nf_tables.
+    /// Opens the nf_tables socket. Rules programmed by a previous process stay in force.
     pub fn open() -> Result<Self, DataplaneError> {
         let socket = NftSocket::open().map_err(failed("connect"))?;
         Ok(Self { socket, tables: [Family::V4, Family::V6].map(Table::new) })
     }
 
-    /// Makes the kernel filter by `rules`.
-    ///
-    /// # Errors
-    /// The kernel refuses for a family; then nothing of that one has changed, and the next call writes its table anew.
+    /// Enforces `rules`. If the kernel rejects the update of one IP family, that table is unchanged and the next call rewrites it.
     pub fn apply(
         &mut self,
         surroundings: &NetworkRanges,
@@ -64,6 +58,6 @@ impl PolicyFilter {
     ) -> Result<(), DataplaneError> {
         let applied =
             self.tables.each_mut().map(|table| table.apply(&self.socket, surroundings, rules));
-        applied.into_iter().collect::<Result<(), _>>().map_err(failed("change the filter"))
+        applied.into_iter().collect::<Result<(), _>>().map_err(failed("update NetworkPolicy rules"))
     }
 }

@@ -1,8 +1,7 @@
-//! nf_tables over netlink, without the `nft` program: the few messages and expressions that the data path uses.
+//! Minimal nf_tables netlink client, which replaces the `nft` command.
 //!
-//! [`message`] builds bytes, [`expression`] rules, [`transaction`] what a table has, [`socket`] sends a batch, which the kernel applies as one transaction:
-//! all of it or nothing, and no packet sees half of it. The names and numbers are those of the kernel's
-//! `include/uapi/linux/netfilter/nf_tables.h`.
+//! [`message`] encodes messages, [`expression`] builds rules, [`transaction`] builds table changes, and [`socket`] sends a batch, which the
+//! kernel applies atomically. Constants are from the kernel's `include/uapi/linux/netfilter/nf_tables.h`.
 
 pub(crate) mod expression;
 pub(crate) mod message;
@@ -11,7 +10,7 @@ pub(crate) mod transaction;
 
 use crate::DataplaneError;
 
-/// Says what was being done when the kernel refused.
+/// Adds the name of the failed operation to an nf_tables error.
 pub(crate) fn failed(what: &'static str) -> impl Fn(socket::NftError) -> DataplaneError {
     move |error| DataplaneError::Nft { what, source: Box::new(error) }
 }

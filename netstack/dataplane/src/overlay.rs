@@ -1,20 +1,16 @@
-//! The way to other nodes' pods: WireGuard, VXLAN, or plain routes.
+//! The pod network overlay between nodes: WireGuard, VXLAN or direct routes, like flannel's backends.
 //!
 //! ```text
 //!  pod ─ veth ─ routing ─ 10.244.1.0/24 dev podium-wg, src <the node's own pod address> ─ tunnel ─ uplink ─ the other node
 //! ```
 //!
-//! [`Overlay::apply`] is level-triggered: it reads what the kernel holds, [`plan`] says what differs, and only that is
-//! changed, one step after the other, going on past a step that fails. A restarted node finds its tunnels up and leaves them
-//! so. The tunnels are no truth of their own: who the peers are is the node's business.
+//! [`Overlay::apply`] is level-triggered: it reads the kernel's state, has [`plan`] compute the difference, and applies each step,
+//! continuing after failures. Tunnels stay up while the node daemon restarts. The caller supplies the peers.
 //!
-//! Ours, and so changed and removed here: the links [`WIREGUARD_LINK`] and [`VXLAN_LINK`] with all that hangs on them, and
-//! routes through a gateway to a part of the cluster's pod addresses that prefer the node's own pod address.
+//! This module owns the interfaces [`WIREGUARD_LINK`] and [`VXLAN_LINK`] with all their state, and the gateway routes to pod CIDRs whose
+//! preferred source is the node's own pod address. That address must already be assigned ([`crate::Dataplane::open`]).
 //!
-//! In IPv6 every part of the pod addresses is the [`Cidr::twin`] of one in IPv4, and goes through the same tunnel. Either family may
-//! carry the tunnels.
-//!
-//! Needs the node's own pod address to be on the node ([`crate::Dataplane::open`]): routes prefer it as the source.
+//! Each IPv6 pod CIDR is derived from an IPv4 one with [`Cidr::twin`] and uses the same tunnel. The underlay may use either IP family.
 //!
 //! Specifications: the WireGuard protocol (its data message adds 32 bytes to UDP and IP), RFC 7348 (VXLAN).
 
@@ -36,32 +32,30 @@ use crate::overlay::desired_state::{LocalEndpoint, hardware_address};
 use crate::overlay::plan::{Step, Tables, plan};
 use crate::overlay::wireguard::WireGuard;
 
-/// The WireGuard link.
 pub const WIREGUARD_LINK: &str = "podium-wg";
-/// The VXLAN link.
 pub const VXLAN_LINK: &str = "podium-vx";
 /// WireGuard has no registered port; this is the one that its documentation uses.
 pub const WIREGUARD_PORT: u16 = 51820;
 /// RFC 7348, section 5.
 pub const VXLAN_PORT: u16 = 4789;
-/// One network is enough: pods are told apart by address.
+/// A single VNI suffices, because pod addresses are unique.
 const VXLAN_ID: u32 = 1;
-/// A link with less has no IPv6 (RFC 8200, section 5).
+/// The minimum MTU for IPv6 (RFC 8200, section 5).
 const LEAST_IPV6_MTU_BYTES: u32 = 1280;
 
-/// How packets reach other nodes.
+/// The encapsulation of pod traffic between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OverlayMode {
     /// Encrypted, with this node's key.
     WireGuard(PrivateKey),
-    /// In UDP, in the clear.
+    /// Unencrypted UDP encapsulation.
     Vxlan,
-    /// As they are: all nodes must be on one link, and it must let pods' addresses pass.
+    /// No encapsulation. All nodes must share a layer 2 network that permits pod addresses.
     Routes,
 }
 
 impl OverlayMode {
-    /// The UDP port at which the tunnel receives; none without a tunnel.
+    /// The tunnel's UDP port; `None` for direct routes.
     #[must_use]
     pub fn port(&self) -> Option<u16> {
         match self {
@@ -71,7 +65,7 @@ impl OverlayMode {
         }
     }
 
-    /// What the tunnel adds to a packet, in bytes, if nodes reach each other at addresses of this family.
+    /// The encapsulation overhead on an underlay of this address's IP family.
     #[must_use]
     pub fn overhead_bytes(&self, underlay: IpAddr) -> u32 {
         // 20 or 40 for IP, 8 for UDP; WireGuard's header and tag are 32, VXLAN's header and the inner Ethernet header 22.
@@ -92,73 +86,67 @@ impl OverlayMode {
     }
 }
 
-/// What an overlay is made for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayConfig {
-    /// How packets reach other nodes; the same on all of them.
+    /// Must be the same on all nodes.
     pub mode: OverlayMode,
-    /// This node's part of the pod addresses; the first address is the node's own. IPv4.
+    /// This node's IPv4 pod CIDR. Its first host address belongs to the node.
     pub node_pods: Cidr,
-    /// All pod addresses of the cluster. IPv4.
+    /// The IPv4 cluster CIDR.
     pub cluster_pods: Cidr,
 }
 
-/// Another node.
+/// A remote node of the overlay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayPeer {
-    /// Its WireGuard key; without one, WireGuard leaves the peer out.
+    /// The peer's WireGuard key. WireGuard mode skips a peer without one.
     pub public_key: Option<PublicKey>,
-    /// Where its tunnel receives; the address alone matters without WireGuard.
+    /// The peer's tunnel endpoint. Only WireGuard uses the port.
     pub endpoint: SocketAddr,
-    /// All its addresses outside the cluster: what it sends from them to pods is accepted.
+    /// The peer's host addresses, from which traffic to pods is accepted.
     pub addresses: BTreeSet<IpAddr>,
-    /// Its parts of the pod addresses in IPv4; the first one's first address is the node's own.
+    /// The peer's IPv4 pod CIDRs. The first host address of the first CIDR belongs to the node.
     pub pods: Vec<Cidr>,
-    /// Whether it is behind NAT: then `endpoint` is a guess, and where its packets come from is the truth. WireGuard alone can do that.
+    /// The peer is behind NAT, so the source of its packets overrides `endpoint`. WireGuard only.
     pub roams: bool,
 }
 
-/// What the network between the machines is like, beyond what the own link says.
+/// Properties of the underlay network that the local interface does not reveal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Underlay {
-    /// The largest packet that passes between all machines, in bytes, if one has found a limit.
+    /// The smallest path MTU between machines, if one was discovered.
     pub limit_bytes: Option<u32>,
-    /// Whether this machine is behind NAT, and so has to keep its tunnels open for the others.
+    /// This machine is behind NAT and must send keepalives.
     pub behind_nat: bool,
 }
 
-/// What [`Overlay::apply`] did.
+/// The result of [`Overlay::apply`].
 #[derive(Debug, Default)]
 pub struct ApplyResult {
-    /// The largest packet that fits through the overlay, in bytes: the pods' links must carry no larger one.
+    /// The overlay's MTU, which pod interfaces must not exceed.
     pub mtu_bytes: u32,
-    /// How many things were changed.
+    /// The number of changes made.
     pub changed: usize,
-    /// What was refused; it is tried again at the next call.
+    /// The failed steps, which the next call retries.
     pub refused: Vec<OverlayError>,
 }
 
-/// Why the kernel's part of the overlay could not be read or changed.
+/// A failure to read or program the overlay.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlayError {
-    /// A network that is not IPv4.
     #[error("{0} is not an IPv4 network")]
     Family(Cidr),
-    /// The machine's own address is on none of its links.
     #[error("no link has this machine's address {0}")]
     NoUplink(IpAddr),
-    /// Without a tunnel, or in VXLAN, a node has to have an address of the right family.
-    #[error("node {node} has no address by which {pods} could be reached")]
+    /// Direct routes and VXLAN require the peer to have an address of the matching IP family.
+    #[error("cannot route {pods}: node {node} has no address of the required IP family")]
     NoWay {
-        /// Its name.
         node: String,
-        /// Its part of the pod addresses.
+        /// The node's pod CIDR.
         pods: Cidr,
     },
-    /// Links, routes or neighbours.
     #[error("program the overlay's links and routes")]
     Route(#[from] NetlinkError),
-    /// WireGuard's own settings.
     #[error("program WireGuard")]
     WireGuard(#[from] WireGuardError),
 }
@@ -168,21 +156,18 @@ pub enum OverlayError {
 pub struct Overlay {
     config: OverlayConfig,
     node: Ipv4Addr,
-    /// All pod addresses in IPv6, once there are any.
+    /// The IPv6 cluster CIDR, once IPv6 is enabled.
     ipv6: Option<Cidr>,
     underlay: Underlay,
     netlink: Netlink,
-    /// Opened when the link is there: before, the kernel may not have the module.
+    /// Opened after the interface is created, which loads the kernel module.
     wireguard: Option<WireGuard>,
-    /// The endpoints that were set last. One that has moved since is where the peer's packets come from: it stays.
+    /// The endpoints last configured. An endpoint that has roamed since then is left unchanged.
     told: BTreeMap<PublicKey, SocketAddr>,
 }
 
 impl Overlay {
-    /// Opens the overlay and changes nothing yet.
-    ///
-    /// # Errors
-    /// The kernel does not answer, or the config is not IPv4.
+    /// Opens the netlink socket without changing kernel state. Fails if the configured CIDRs are not IPv4.
     pub fn open(config: OverlayConfig) -> Result<Self, OverlayError> {
         let node = first(config.node_pods).ok_or(OverlayError::Family(config.node_pods))?;
         let netlink = Netlink::open()?;
@@ -190,27 +175,27 @@ impl Overlay {
         Ok(Self { config, node, ipv6: None, underlay, netlink, wireguard: None, told })
     }
 
-    /// Carries IPv6 too from the next [`Overlay::apply`] on. `cluster_pods`: all pod addresses of that family, of which the node has
-    /// its own by then.
+    /// Enables IPv6 with the cluster CIDR `cluster_pods` at the next [`Overlay::apply`]. The node's own IPv6 pod address must be assigned
+    /// by then.
     pub fn add_ipv6(&mut self, cluster_pods: Cidr) {
         self.ipv6 = Some(cluster_pods);
     }
 
-    /// Says which addresses of IPv4 pods have from the next [`Overlay::apply`] on.
+    /// Sets the IPv4 cluster CIDR for the next [`Overlay::apply`].
     pub fn set_network(&mut self, cluster_pods: Cidr) {
         self.config.cluster_pods = cluster_pods;
     }
 
-    /// Says what the next [`Overlay::apply`] has to allow for.
+    /// Sets the underlay properties for the next [`Overlay::apply`].
     pub fn set_underlay(&mut self, underlay: Underlay) {
         self.underlay = underlay;
     }
 
-    /// Makes the kernel reach `peers` from this machine's address `own`, changing what differs and nothing else.
+    /// Reconciles the tunnels and routes from this machine's address `own` to `peers`.
     ///
     /// # Errors
-    /// No link has the address, or the overlay's link cannot be made or read. What fails for one peer does not keep others
-    /// from being programmed: it is in [`ApplyResult::refused`].
+    /// No interface has the address, or the overlay interface cannot be created or read. A failure for one peer does not affect others and
+    /// is reported in [`ApplyResult::refused`].
     pub fn apply(
         &mut self,
         own: IpAddr,
@@ -242,12 +227,12 @@ impl Overlay {
         let overhead = |end| self.config.mode.overhead_bytes(end);
         let overhead = ends.map(overhead).fold(overhead(own), u32::max);
         let passes = self.underlay.limit_bytes.map_or(uplink.mtu, |limit| limit.min(uplink.mtu));
-        // What is too large then is cut into pieces outside of the tunnel.
+        // Oversized packets are then fragmented in the underlay.
         let least = if self.ipv6.is_some() { LEAST_IPV6_MTU_BYTES } else { 0 };
         passes.saturating_sub(overhead).max(least)
     }
 
-    /// Takes an endpoint that WireGuard has learnt for the one that is wanted, unless the peer has named another since.
+    /// Accepts an endpoint that WireGuard has learned, unless the peer has since published a different one.
     fn let_roam(&self, peers: &BTreeMap<String, OverlayPeer>, have: &mut Tables) {
         for peer in peers.values() {
             let Some(key) = peer.public_key else { continue };
@@ -258,7 +243,7 @@ impl Overlay {
         }
     }
 
-    /// The links of other modes: the config may have changed since the last start.
+    /// Removes the interfaces of other overlay modes, in case the config changed since the last start.
     fn remove_others(&mut self, applied: &mut ApplyResult) -> Result<(), OverlayError> {
         for (name, kind) in [(WIREGUARD_LINK, "wireguard"), (VXLAN_LINK, "vxlan")] {
             if self.config.mode.link() == Some(name) {
@@ -272,7 +257,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// The overlay's own link, as it should be; none without a tunnel.
+    /// Creates or updates the overlay interface. Returns `None` for direct routes.
     fn ensure_device(
         &mut self,
         own: IpAddr,
@@ -329,7 +314,7 @@ impl Overlay {
             if device.mac == Some(mac) {
                 return Ok(device);
             }
-            // Another part of the pod addresses, or another family below: nothing that hangs on the link is right any more.
+            // The pod CIDR or the underlay's IP family changed, which invalidates all state on the interface.
             self.netlink.delete_link(device.index)?;
         }
         let ipv6 = own.is_ipv6();
@@ -344,7 +329,7 @@ impl Overlay {
         Ok(self.netlink.link(name)?.ok_or_else(absent)?)
     }
 
-    /// What the kernel holds of ours.
+    /// Reads the overlay's current kernel state.
     fn observe(&mut self, device: Option<&Link>) -> Result<Tables, OverlayError> {
         let mut have = Tables::default();
         let own_link = device.map(|device| device.index);
@@ -369,7 +354,7 @@ impl Overlay {
         let to_pods = is_part(self.config.cluster_pods) || self.ipv6.is_some_and(is_part);
         let source = desired_state::source(self.node, self.ipv6, route.destination);
         let through_gateway = route.gateway.is_some() && route.preferred_source == source;
-        // In IPv6 the kernel has routes of its own on every link.
+        // The kernel adds its own IPv6 routes to every interface.
         let on_own_link = own_link == Some(route.link) && (address.is_ipv4() || to_pods);
         on_own_link || (through_gateway && to_pods)
     }
@@ -408,7 +393,7 @@ fn is(link: &Link, kind: &str) -> bool {
     link.kind.as_deref() == Some(kind)
 }
 
-/// A network's first address: the node's own, of its part of the pod addresses.
+/// The first host address of a CIDR, which in a pod CIDR belongs to the node.
 fn first(cidr: Cidr) -> Option<Ipv4Addr> {
     match cidr.network().address {
         IpAddr::V4(network) => Some(Ipv4Addr::from(u32::from(network).wrapping_add(1))),
@@ -421,7 +406,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_of_the_largest_size_still_fits_the_underlay() {
+    fn mtu_accounts_for_encapsulation_overhead() {
         let key = OverlayMode::WireGuard(PrivateKey::new([1; 32]));
         let v4 = IpAddr::from([10, 0, 0, 1]);
         let v6: IpAddr = "fd00::1".parse().expect("an address");

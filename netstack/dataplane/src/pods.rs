@@ -1,8 +1,8 @@
-//! A pod's link: a veth pair, one address of each family in the pod, one route to each on the node.
+//! Pod network attachment, the counterpart of the CNI `ptp` plugin: a veth pair, one pod address per IP family, and a host route to each.
 //!
-//! There is no bridge, so pods share no broadcast domain: a pod sees only packets that are routed to it. Its next hop for
-//! everything is the node's own pod address, which the kernel answers for on every link. With IPv6 it does not, so every link has
-//! `fe80::1`; and both ends are told each other, because nobody can be asked before the link's own addresses have been checked.
+//! There is no bridge, so pods share no broadcast domain. The IPv4 gateway is the node's own pod address, for which the kernel answers ARP
+//! on every interface. NDP does not work that way, so every interface has `fe80::1`. Both ends get static neighbour entries, because NDP is
+//! unavailable until duplicate address detection completes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,27 +20,27 @@ const LINK_LOCAL: Cidr = Cidr { address: IPV6_GATEWAY, prefix_length: 64 };
 /// The link's name inside the pod.
 const POD_LINK: &str = "eth0";
 
-/// A pod to be connected.
+/// The parameters for attaching a pod to the network.
 #[derive(Clone, Copy, Debug)]
 pub struct PodLink<'a> {
     /// The link's name on the node, from [`link_name`].
     pub name: &'a str,
     /// The pod's network namespace.
     pub namespace: BorrowedFd<'a>,
-    /// The pod's addresses, out of the node's parts: at most one of each family.
+    /// The pod's addresses from the node's pod CIDRs, at most one per IP family.
     pub addresses: &'a [IpAddr],
 }
 
-/// A pod's link name on the node: a link's name has at most 15 bytes, so it is the start of the uid's digits, which are
-/// random (RFC 9562, version 4).
+/// The name of a pod's host-side veth. Interface names are limited to 15 bytes, so it uses the first digits of the random UID (RFC 9562,
+/// version 4).
 #[must_use]
 pub fn link_name(pod_uid: &str) -> String {
     let digits = pod_uid.chars().filter(char::is_ascii_alphanumeric).take(11);
     LINK_PREFIX.chars().chain(digits).collect()
 }
 
-/// The link with the node's pod address and the DNS address, and the routes by which the node's own packets to pods and
-/// services get that pod address as their source.
+/// Creates the interface that holds the node's pod address and the DNS address. Its routes make that pod address the source of host traffic
+/// to pods and Services.
 pub(crate) fn ensure_node_link(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -58,7 +58,7 @@ pub(crate) fn ensure_node_link(
     Ok(())
 }
 
-/// The pod networks that are routed: those that hold the node's own part.
+/// The routed cluster CIDRs, identified by containing the node's pod CIDR.
 fn routed_networks(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -69,7 +69,7 @@ fn routed_networks(
     Ok(ranges.filter(|range| range.contains(config.node_pods.address)).collect())
 }
 
-/// The pod network as an earlier node knew it, if that is larger than the config's.
+/// The cluster CIDR routed by a previous process if it is larger than the configured one.
 pub(crate) fn routed_network(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -78,7 +78,7 @@ pub(crate) fn routed_network(
     Ok(all.min_by_key(|range| range.prefix_length).unwrap_or(config.cluster_pods))
 }
 
-/// Routes the node's own packets to the config's pod network, and to no other.
+/// Routes host traffic to the configured cluster CIDR and removes the routes of previous ones.
 pub(crate) fn route_network(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -87,7 +87,7 @@ pub(crate) fn route_network(
     route_ranges(netlink, config, (&before, &BTreeSet::from([config.cluster_pods.network()])))
 }
 
-/// The further ranges of services that an earlier node has routed.
+/// The additional Service CIDRs routed by a previous process.
 pub(crate) fn routed_services(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -104,7 +104,7 @@ pub(crate) fn routed_services(
     Ok(routes.map(|route| route.destination).filter(is_more).collect())
 }
 
-/// Routes the node's own packets to ranges of the cluster, and no more those to ranges that have gone.
+/// Adds host routes for new ranges and deletes those of removed ranges.
 pub(crate) fn route_ranges(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -121,7 +121,7 @@ pub(crate) fn route_ranges(
     Ok(())
 }
 
-/// `own` are the node's addresses, in the order of the pod's.
+/// Creates and configures a pod's veth pair. `own` holds the node's address for each pod address, in the same order.
 pub(crate) fn attach(
     netlink: &mut Netlink,
     pod: &PodLink<'_>,
@@ -148,13 +148,13 @@ pub(crate) fn attach(
     Ok(())
 }
 
-/// Lets the node's own clients at 127.0.0.1 be led to the pod. The table keeps the pod from making use of that.
+/// Enables `route_localnet`, so that host ports work on 127.0.0.1. An nftables rule prevents the pod from exploiting it.
 fn carry_loopback(name: &str) -> Result<(), DataplaneError> {
     let setting = format!("/proc/sys/net/ipv4/conf/{name}/route_localnet");
     std::fs::write(&setting, "1").map_err(|error| DataplaneError::Setting(setting, error))
 }
 
-/// Tells a link at which address its other end is.
+/// Adds a static neighbour entry for the other end of a veth pair.
 fn introduce(
     netlink: &mut Netlink,
     link: u32,
@@ -167,8 +167,7 @@ fn introduce(
     netlink.replace_neighbour(link, NeighbourTable::Addresses, &neighbour)
 }
 
-/// Sets the largest packet of both ends of a pod's link, if it is another. The pod's end is first: a failure in between
-/// leaves this end as it was, which tells that there is something to do.
+/// Sets the MTU on both ends of a pod's veth pair. The host end is changed last, so that a partial update is detected and retried.
 pub(crate) fn set_mtu(
     netlink: &mut Netlink,
     name: &str,
@@ -223,7 +222,7 @@ fn configure_inside(
     Ok(link)
 }
 
-/// Runs `work` on a thread of its own inside the pod's namespace: a thread's namespace cannot be lent.
+/// Runs `work` in the pod's network namespace, on a dedicated thread because `setns` affects the whole thread.
 fn in_namespace<T: Send>(
     name: &str,
     namespace: BorrowedFd<'_>,
@@ -247,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_name_fits_and_tells_pods_apart() {
+    fn veth_names_are_short_and_distinct() {
         let one = link_name("0b1a1a6e-3f0e-4a57-9f0c-0f3f6e9f1a2b");
         assert_eq!(one, "veth0b1a1a6e3f0");
         assert!(one.len() <= 15);

@@ -1,15 +1,15 @@
-//! The nf_tables table `podium`, once for each family: the same code writes both.
+//! The Service proxy's nftables table `podium`, one per IP family. It is the counterpart of kube-proxy's nftables mode.
 //!
 //! ```text
-//! a new connection ─► set "guarded": only some may come? ─► chain "guard": its source is in set "allowed", or it is dropped
-//!   address . protocol . port . side ─► map "services" ─► a shape: how many endpoints, how long clients stay
-//!                              shape ─► map "shapes"   ─► the one chain for all services of that shape
-//!   address . protocol . port . side . a random number ─► map "endpoints" ─► the destination is rewritten
+//! new connection ─► set "guarded": has source ranges? ─► chain "guard": drop unless the source is in set "allowed"
+//!   address . protocol . port . scope ─► map "services" ─► a shape: endpoint count and session affinity timeout
+//!                               shape ─► map "shapes"   ─► the chain shared by all Services of that shape
+//!   address . protocol . port . scope . random number ─► map "endpoints" ─► DNAT
 //! ```
 //!
-//! A service has no chain, rule or set of its own, only elements in sets that all share. The kernel finds a set by going through all of
-//! them, and checks a whole table again when a rule or a jump is added, so anything else would make one change cost as much as there are
-//! services. [`elements`] says which elements a row is, [`endpoint_chains`] writes the chains that choose, [`base_chains`] those at the hooks.
+//! A Service consists only of elements in shared sets. The kernel looks up sets linearly and revalidates the whole table when a rule or
+//! jump is added, so per-Service chains or sets would make each update O(Services). [`elements`] encodes the entries, [`endpoint_chains`]
+//! writes the load-balancing chains, and [`base_chains`] the chains at the hooks.
 
 mod base_chains;
 mod elements;
@@ -30,47 +30,46 @@ use crate::nft::socket::{NftError, NftSocket};
 use crate::nft::transaction::{TableId, Transaction, Value};
 use crate::services::{ServiceAddress, ServiceRow, ServiceTable};
 
-/// Each pod's address twice, as source and destination.
+/// The set that detects hairpin traffic: each pod address as both source and destination.
 const HAIRPIN: &str = "hairpin";
 const NODES: &str = "nodes";
 
-/// Rows that have changed, as they were before.
+/// The previous values of changed Service entries.
 pub(crate) type PreviousRows = BTreeMap<ServiceAddress, Option<ServiceRow>>;
 
 fn id(family: Family) -> TableId {
     TableId { family: family.number(), name: "podium" }
 }
 
-/// The table of one family.
+/// The Service proxy table of one IP family.
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) config: FamilyConfig,
-    /// Ranges of service addresses beside the config's.
+    /// The additional Service CIDRs.
     pub(crate) ranges: BTreeSet<Cidr>,
     nodes: BTreeSet<IpAddr>,
-    /// The shapes that have a chain, and how many rows have each. `None` while it is not known which services the kernel has: at first,
-    /// and when it has refused something.
+    /// The reference count of each endpoint chain. `None` while the kernel's state is unknown: at startup and after a failed transaction.
     shapes: Option<BTreeMap<EndpointChain, usize>>,
-    /// Whether the rules of chain "guard" are known to be there.
+    /// True once the rules of the chain "guard" are known to exist.
     has_guard: bool,
 }
 
 impl Table {
-    /// Makes the table, or brings the base rules of one that is there up to date, in one transaction.
+    /// Creates the table or updates its base rules, in one transaction.
     pub(crate) fn open(
         socket: &NftSocket,
         config: FamilyConfig,
         ranges: BTreeSet<Cidr>,
     ) -> Result<Self, DataplaneError> {
         let family = config.family();
-        base_chains::write(&config, &ranges).commit(socket).map_err(failed("make the table"))?;
+        base_chains::write(&config, &ranges).commit(socket).map_err(failed("create the table"))?;
         let nodes =
             id(family).elements(socket, NODES).map_err(failed("read the nodes' addresses"))?;
         let nodes = nodes.iter().filter_map(|element| family.address(&element.key)).collect();
         Ok(Self { config, ranges, nodes, shapes: None, has_guard: false })
     }
 
-    /// Writes the base rules anew, for other ranges.
+    /// Rewrites the base rules for new Service CIDRs.
     pub(crate) fn set_ranges(
         &mut self,
         socket: &NftSocket,
@@ -78,12 +77,12 @@ impl Table {
     ) -> Result<(), DataplaneError> {
         base_chains::write(&self.config, &ranges)
             .commit(socket)
-            .map_err(failed("change the ranges of services"))?;
+            .map_err(failed("update Service CIDRs"))?;
         self.ranges = ranges;
         Ok(())
     }
 
-    /// The same for another network of pods.
+    /// Rewrites the base rules for a new cluster CIDR.
     pub(crate) fn set_config(
         &mut self,
         socket: &NftSocket,
@@ -91,13 +90,12 @@ impl Table {
     ) -> Result<(), DataplaneError> {
         base_chains::write(&config, &self.ranges)
             .commit(socket)
-            .map_err(failed("change the network of pods"))?;
+            .map_err(failed("update the cluster CIDR"))?;
         self.config = config;
         Ok(())
     }
 
-    /// Makes the kernel serve the rows of this family, in one transaction. Where it is known to have had them as they were, only those
-    /// that changed are looked at.
+    /// Programs this IP family's Service entries in one transaction. If the kernel's state is known, only changed entries are compared.
     pub(crate) fn serve(
         &mut self,
         socket: &NftSocket,
@@ -116,7 +114,7 @@ impl Table {
             (shapes, have, Elements::of(family, services.iter()))
         };
         let mut transaction = Transaction::new(id(family));
-        // A shape outlives its last row by one transaction: a packet may have looked up the one and not yet the other.
+        // Delete an unused chain one transaction late: a packet in flight may have looked up its shape but not yet the chain.
         let idle: Vec<EndpointChain> =
             shapes.iter().filter(|(_, rows)| **rows == 0).map(|(shape, _)| *shape).collect();
         for shape in have.shapes() {
@@ -145,7 +143,7 @@ impl Table {
         Ok(())
     }
 
-    /// Takes those of its family.
+    /// Updates the set of node addresses, ignoring the other IP family.
     pub(crate) fn apply_nodes(
         &mut self,
         socket: &NftSocket,
@@ -175,7 +173,7 @@ pub(crate) fn remove_pod(socket: &NftSocket, address: IpAddr) -> Result<(), Data
     let mut transaction = Transaction::new(id(Family::of(address)));
     transaction.delete_elements(HAIRPIN, [octets(address).repeat(2)]);
     match transaction.commit(socket) {
-        // It was not there.
+        // The element was already absent.
         Err(NftError::Refused { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             Ok(())
         }

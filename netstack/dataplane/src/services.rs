@@ -1,6 +1,5 @@
-//! What the kernel should do with connections to services: a table with a row for every address and port.
-//!
-//! The table is a view that the node computes from Services, EndpointSlices and pods' host ports.
+//! The desired state of the Service proxy: one entry per address, protocol and port. The node computes it from Services, EndpointSlices and
+//! pods' host ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,14 +7,11 @@ use std::time::Duration;
 
 use podium_link::Cidr;
 
-/// A transport protocol that services have.
+/// The transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
@@ -37,42 +33,39 @@ impl Protocol {
     }
 }
 
-/// What clients connect to.
+/// A Service frontend: the address, protocol and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceAddress {
-    /// A cluster IP, an external address, or one of this node.
+    /// A cluster IP, an external IP, or an address of this node.
     pub address: IpAddr,
-    /// The protocol.
     pub protocol: Protocol,
-    /// The service's port there.
     pub port: u16,
 }
 
-/// Where a connection ends up.
+/// A Service backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// A pod's, or a node's, address.
     pub address: IpAddr,
-    /// The port there.
     pub port: u16,
 }
 
-/// What becomes of new connections to one [`ServiceAddress`]. Endpoints and ranges of the other family do not count.
+/// The forwarding rules for new connections to one [`ServiceAddress`]. Endpoints and ranges of the other IP family are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceRow {
-    /// Each gets an equal share. Without any, clients are refused.
+    /// Equally weighted endpoints. If empty, connections are rejected.
     pub endpoints: BTreeSet<Endpoint>,
-    /// In their place for clients that are neither a pod of the cluster nor this node. Without any, those get no answer: their next
-    /// try may come to another node.
+    /// The endpoints for external clients (`externalTrafficPolicy: Local`). If empty, their packets are dropped, so that a retry can reach
+    /// another node.
     pub outside: Option<BTreeSet<Endpoint>>,
-    /// For how long after its last connection began a client stays with its endpoint; whole seconds count.
+    /// The session affinity timeout in whole seconds, measured from a client's last new connection.
     pub affinity: Option<Duration>,
-    /// The only clients that get an answer.
+    /// The allowed source ranges. Packets from other clients are dropped.
     pub sources: Option<BTreeSet<Cidr>>,
 }
 
 impl ServiceRow {
-    /// Everywhere it leads anybody.
+    /// The endpoints for both internal and external clients.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().chain(self.outside.iter().flatten())
     }
@@ -92,5 +85,5 @@ impl FromIterator<Endpoint> for ServiceRow {
 /// All services, of both families.
 pub type ServiceTable = BTreeMap<ServiceAddress, ServiceRow>;
 
-/// Rows as they are from now on; `None` for those that go. Whatever is not named stays.
+/// Updated Service entries; `None` deletes one. Unlisted entries are unchanged.
 pub type ServiceChanges = BTreeMap<ServiceAddress, Option<ServiceRow>>;

@@ -1,4 +1,4 @@
-//! The name server by itself, for `make bench`: `serve_dns ADDRESS:PORT < services`, with a line `NAME NAMESPACE ADDRESS` for each.
+//! Standalone DNS server for `make bench`: `serve_dns ADDRESS:PORT < services`, with one line `NAME NAMESPACE ADDRESS` per Service.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use podium_dns::{DnsResolver, Port, Server, Service, ServiceKind, Zone};
 
-// As many threads as the node has.
+// The same thread count as the node daemon.
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let address: SocketAddr = std::env::args().nth(1).ok_or("where to serve")?.parse()?;
+    let address: SocketAddr =
+        std::env::args().nth(1).ok_or("missing argument ADDRESS:PORT")?.parse()?;
     let mut zone = Zone::new("cluster.local", &[address.ip()]);
     for line in std::io::stdin().lines() {
         let line = line?;

@@ -1,14 +1,15 @@
-//! Names outside the cluster: asked of a stub domain's servers or the machine's own, and remembered for a while.
+//! DNS forwarder for external names, the counterpart of CoreDNS' forward and cache plugins. It queries a stub domain's servers or the
+//! machine's nameservers.
 //!
 //! ```text
-//!  question ─► cache ─► the same is under way? wait for that ─► the first server that answers ─► after 400 ms the next one too
+//!  query ─► cache ─► join an identical query in flight ─► first healthy upstream ─► after 400 ms also the next
 //! ```
 //!
-//! How many questions are under way at once is bounded, in all and for each client: past the bound a question fails at once instead
-//! of waiting in a queue that its asker has long given up on. So does one that has only silent servers.
+//! Queries in flight are limited in total and per client. A query fails immediately if it exceeds a limit or all its upstreams are down;
+//! queueing would outlast the client's timeout.
 //!
-//! A question that comes back from an upstream waits for itself, and is not sent again: a loop does not grow. That it is one,
-//! [`upstream`] finds out.
+//! A query that an upstream sends back joins itself instead of being forwarded again, so a loop is not amplified. [`upstream`] detects
+//! loops.
 
 mod cache;
 mod exchange;
@@ -32,31 +33,31 @@ use crate::stats::Source;
 use crate::wire::Reply;
 use crate::zone::plain;
 
-/// A busy node's pods ask a few hundred names a second; each takes milliseconds, and seconds if the upstream is silent. Eight pods
-/// that flood it leave room for the others.
+/// Limits on forwarded queries in flight. A busy node forwards a few hundred per second, each taking milliseconds, or seconds if the
+/// upstream is down. It takes eight flooding pods to fill the total.
 const UNDER_WAY: QuotaLimits = QuotaLimits { all: 512, each: 64 };
-/// Then the next server is asked as well. Most names are found sooner, also those that a server has to ask for itself.
+/// The delay before the next upstream is also queried. Most lookups finish sooner, even recursive ones.
 const PATIENCE: Duration = Duration::from_millis(400);
-/// Pods' own resolvers wait 5 s before they ask again (resolv.conf(5)); the last try ends before that.
+/// The timeout per attempt. The last attempt ends before a pod's resolver retries at 5 s (resolv.conf(5)).
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
-/// For one question; if all of them are dead, the next one begins with the others.
+/// The maximum number of upstreams per query. If all fail, the next query starts with the others.
 const TRIES_MAX: usize = 3;
 
-/// Who answers for the rest of the world, each in the order in which they are asked.
+/// The upstream DNS servers, in order of preference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Upstreams {
-    /// For names of no stub domain. Empty: nobody does.
+    /// The servers for names outside all stub domains. If empty, those names do not resolve.
     pub machine: Vec<SocketAddr>,
-    /// For a domain and all below it; the longest that fits counts.
+    /// The servers of each stub domain and its subdomains. The longest match wins.
     pub stubs: BTreeMap<String, Vec<SocketAddr>>,
 }
 
-/// A question, as far as its answer depends on it.
+/// The parts of a query that determine its response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CacheKey {
     pub(crate) name: Name,
     pub(crate) kind: RecordType,
-    /// Whether they are wanted, and whether the asker checks them itself.
+    /// The DNSSEC flags DO and CD.
     pub(crate) signatures: (bool, bool),
 }
 
@@ -65,7 +66,7 @@ pub(crate) enum ForwardResult {
     Later(PendingQuery),
 }
 
-/// An answer that is to come.
+/// A forwarded query that awaits its response.
 pub(crate) struct PendingQuery {
     said: watch::Receiver<Option<CachedResponse>>,
     _place: Arc<QuotaPermit<IpAddr>>,
@@ -76,11 +77,11 @@ pub(crate) struct Forwarder {
     under_way: Quota<IpAddr>,
 }
 
-/// Upstreams, and what they have said. What comes late from earlier ones is not mixed into it.
+/// One upstream configuration and its cache. Late responses from a previous configuration do not enter it.
 #[derive(Default)]
 struct Routes {
     upstreams: Upstreams,
-    /// By their domain; the machine's own have the empty one.
+    /// Upstreams by stub domain; the empty domain holds the machine's nameservers.
     remotes: HashMap<String, Vec<Arc<UpstreamServer>>>,
     known: Mutex<QueryCache>,
 }
@@ -98,7 +99,7 @@ impl Default for Forwarder {
 }
 
 impl Forwarder {
-    /// Asks these from now on, and returns them. What is known of one that stays, stays.
+    /// Replaces the upstreams and returns them. Unchanged servers keep their health state.
     pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<UpstreamServer>> {
         let mut routes = lock(&self.routes);
         if routes.upstreams != *upstreams {
@@ -121,7 +122,7 @@ impl Forwarder {
         routes.remotes.values().flatten().cloned().collect()
     }
 
-    /// `spelled`: the key's name, as the zone would have it.
+    /// Answers from the cache or forwards the query. `spelled` is the name in the zone's normal form.
     pub(crate) fn ask(&self, client: IpAddr, key: CacheKey, spelled: &str) -> ForwardResult {
         let routes = Arc::clone(&lock(&self.routes));
         let remotes = routes.remotes_of(spelled);
@@ -146,7 +147,7 @@ impl Forwarder {
         let (tell, said) = watch::channel(None);
         known.asked.insert(key.clone(), said.clone());
         let (routes, held) = (Arc::clone(&routes), Arc::clone(&place));
-        // By itself, for the first who asked may go away.
+        // Use a separate task, because the first client may disconnect.
         tokio::spawn(async move {
             let said = find(tries, &key).await;
             let mut known = lock(&routes.known);
@@ -178,11 +179,11 @@ impl PendingQuery {
     }
 }
 
-/// Asks one after the other, without giving up the earlier ones, until one knows.
+/// Queries the upstreams in staggered order, keeping earlier attempts open, until one gives a usable response.
 async fn find(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedResponse {
     remotes.truncate(TRIES_MAX);
     if let [only] = remotes.as_slice() {
-        // A datagram may be lost.
+        // Retry a single upstream, because a datagram may be lost.
         remotes.push(Arc::clone(only));
     }
     let (mut next, mut open) = (VecDeque::from(remotes), FuturesUnordered::new());
@@ -211,7 +212,7 @@ async fn find(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedRe
     }
 }
 
-/// Who panicked has left whole entries behind.
+/// Locks and ignores poisoning, because a panic leaves only complete entries.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

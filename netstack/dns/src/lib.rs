@@ -1,19 +1,18 @@
-//! The cluster's name server: every node answers its own pods.
+//! The cluster DNS server, the counterpart of CoreDNS with NodeLocal DNSCache. Every node serves its own pods.
 //!
 //! ```text
-//!  pod ──► server ──► names ──┬─ a name of the cluster ──► zone      at once, from memory
-//!                             └─ any other ─────────────► forward ──┬─ its cache, at once
-//!                                                                   └─ a stub domain's servers, or the machine's own
+//!  pod ──► server ──► resolver ──┬─ cluster name ───► zone (in memory)
+//!                                └─ external name ──► forward ──┬─ cache
+//!                                                               └─ a stub domain's servers, or the machine's nameservers
 //! ```
 //!
-//! [`Zone`] is a pure view of Services and their endpoints, kept by the node from its watch; a change replaces one service's
-//! records and nothing else. No question leaves the node for a name of the cluster, so names work while the API does not.
+//! [`Zone`] is a pure view of Services and endpoints, which the node updates one Service at a time from its watch. Cluster names resolve
+//! locally, even while the API is unavailable.
 //!
-//! The names follow the Kubernetes DNS-based service discovery specification, version 1.1.0; messages are read and written by
-//! hickory-dns. Its server and its resolver are not used: the one makes a task of each question, and the other does not tell which
-//! upstream is dead.
+//! Records follow the Kubernetes DNS-based service discovery specification 1.1.0. hickory-dns encodes and decodes messages. Its server is
+//! not used because it spawns a task per query, nor its resolver because it does not report which upstream is down.
 //!
-//! Deliberately elsewhere: the address that is served and keeping its packets out of conntrack (`podium-dataplane`).
+//! `podium-dataplane` assigns the DNS address and exempts it from conntrack.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,6 +1,5 @@
-//! From a question to its answer, whichever way it came.
-//!
-//! What is known is answered at once, by the caller's own thread; only what must be asked elsewhere is answered [`DeferredQuery`].
+//! DNS query resolution, independent of the transport. Cluster names and cache hits are answered on the caller's thread; a query that needs
+//! an upstream becomes a [`DeferredQuery`].
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -17,64 +16,64 @@ use crate::stats::{DnsStats, Outcome, Source};
 use crate::wire::{self, DnsQuery, FastReply, InvalidQuery, Reply, TTL_SECONDS, Transport};
 use crate::zone::{Answer, QueryType, RecordData, Zone};
 
-/// An alias may lead to another one, but not for ever.
+/// The maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
-/// No SRV record is shorter than this, and none of an address.
+/// The minimum encoded size of an SRV or address record.
 const RECORD_BYTES_MIN: usize = 16;
 
-/// All that a node knows of names. Cheap to clone; clones are the same.
+/// A node's DNS zone and forwarder. Clones share state.
 #[derive(Clone)]
 pub struct DnsResolver(Arc<Shared>);
 
 struct Shared {
     zone: RwLock<Zone>,
     authority: SOA,
-    /// The same as it is sent.
+    /// The SOA record data in wire format.
     authority_bytes: Vec<u8>,
     forwarder: Forwarder,
     observed: Arc<DnsStats>,
 }
 
-/// What answering needs, kept from one question to the next.
+/// Buffers reused across queries.
 #[derive(Default)]
 pub(crate) struct QueryBuffers {
-    /// The answer.
+    /// The encoded response.
     pub(crate) out: Vec<u8>,
     name: String,
 }
 
-/// What becomes of a message.
+/// The result of processing a DNS message.
 pub(crate) enum Resolution {
-    /// The answer is on the desk.
+    /// The response is in the output buffer.
     Answered,
-    /// Somebody else is asked.
+    /// The query was forwarded upstream.
     Later(Box<DeferredQuery>),
-    /// It gets none.
+    /// No response is sent.
     Ignored,
 }
 
-/// A question that waits for an upstream.
+/// A query that awaits an upstream's response.
 pub(crate) struct DeferredQuery {
     names: DnsResolver,
     question: DnsQuery,
-    /// Those of the cluster that have led to the name that is asked for.
+    /// The cluster CNAME records that led to the forwarded name.
     aliases: Vec<Record>,
     pending: PendingQuery,
 }
 
-/// How far the zone gets with a question.
+/// The result of resolving a query in the cluster zone.
 enum ZoneLookup {
     Reply(Reply),
-    /// The aliases that lead out of it, and where to.
+    /// The CNAME records that lead out of the zone, and the external name.
     Elsewhere(Vec<Record>, Name),
 }
 
 impl DnsResolver {
-    /// Without upstreams: other names than the zone's are refused.
+    /// Creates a resolver without upstreams, which refuses names outside the zone.
     #[must_use]
     pub fn new(zone: Zone, observed: Arc<DnsStats>) -> Self {
         let name = |host| wire::name(&format!("{host}.{}", zone.domain())).unwrap_or_default();
-        // Nobody copies the zone, so only the last figure means anything.
+        // There are no zone transfers, so only the negative caching TTL matters.
         let authority =
             SOA::new(name("ns.dns"), name("hostmaster"), 1, 7200, 1800, 86400, TTL_SECONDS);
         let mut authority_bytes = Vec::new();
@@ -86,12 +85,12 @@ impl DnsResolver {
         Self(Arc::new(Shared { zone, authority, authority_bytes, forwarder, observed }))
     }
 
-    /// The zone, to be changed. Nothing is answered meanwhile, so it is held for one service at a time.
+    /// Locks the zone for writing. This blocks all queries, so hold it for one Service at a time.
     pub fn zone(&self) -> RwLockWriteGuard<'_, Zone> {
         self.0.zone.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Who is asked for other names from now on. If that is news, what others have said is forgotten.
+    /// Sets the upstream servers. A change clears the cache.
     pub fn forward_to(&self, upstreams: &Upstreams) {
         self.0.observed.set_upstreams(self.0.forwarder.route(upstreams));
     }
@@ -156,7 +155,7 @@ impl DnsResolver {
         Some((code, FastReply::Nothing { code, apex, authority }))
     }
 
-    /// Makes records of the zone's answer, through its aliases. `spelled` is always the name that is asked for at last.
+    /// Converts a zone answer to records, following CNAMEs. `spelled` always holds the last name in the chain.
     fn follow<'a>(
         &self,
         zone: &'a Zone,
@@ -207,7 +206,7 @@ impl DnsResolver {
             RecordData::Text(text) => Some(RData::TXT(TXT::new(vec![text.to_owned()]))),
             RecordData::Authority => Some(RData::SOA(self.0.authority.clone())),
             RecordData::Server { port, target, addresses } => wire::name(&target).map(|target| {
-                // The ports of one target come together.
+                // SRV records of the same target are adjacent.
                 if reply.additionals.last().is_none_or(|last| last.name != target) {
                     let own = addresses.iter().map(|&it| record(target.clone(), it.into()));
                     reply.additionals.extend(own);
@@ -240,7 +239,7 @@ impl DnsResolver {
         if question.write_reply(reply, out).is_ok() {
             return self.done(source, reply.code, Ok(()));
         }
-        // An upstream has said what can be read but not written.
+        // The upstream's response could be parsed but not encoded again.
         let code = ResponseCode::ServFail;
         self.done(source, code, question.write_reply(&Reply::of(code), out))
     }
@@ -263,7 +262,7 @@ impl DnsResolver {
 }
 
 impl DeferredQuery {
-    /// The answer; it comes within seconds, whatever upstreams do.
+    /// Waits for the response, which takes at most a few seconds even if upstreams are down.
     pub(crate) async fn answer(self) -> Option<Vec<u8>> {
         let reply = behind(self.aliases, self.pending.reply().await);
         let mut out = Vec::new();
@@ -272,7 +271,7 @@ impl DeferredQuery {
     }
 }
 
-/// What an upstream says, behind the aliases that have led to it.
+/// Prepends the cluster's CNAME records to an upstream's reply.
 fn behind(mut aliases: Vec<Record>, reply: Reply) -> Reply {
     if aliases.is_empty() {
         return reply;
@@ -285,14 +284,14 @@ fn record(name: Name, data: RData) -> Record {
     Record::from_rdata(name, TTL_SECONDS, data)
 }
 
-/// More than fit into the answer, so that it says that it is cut.
+/// One more record than fits in the response, so that truncation is flagged.
 fn records_max(question: &DnsQuery) -> usize {
     usize::from(question.room_bytes) / RECORD_BYTES_MIN + 1
 }
 
 fn kind_of(question: &DnsQuery) -> QueryType {
     match question.query.query_type {
-        // Some of a name's records are an answer to the question for all (RFC 8482).
+        // An ANY query may be answered with a subset of the records (RFC 8482).
         RecordType::A | RecordType::ANY => QueryType::V4,
         RecordType::AAAA => QueryType::V6,
         RecordType::CNAME => QueryType::Alias,

@@ -1,7 +1,5 @@
-//! The server: its sockets, and questions by UDP.
-//!
-//! One task reads a socket and answers what is known before it reads again: two system calls for a question, and no other task
-//! unless an upstream must be asked.
+//! The DNS server's sockets and UDP loop. One task per socket answers local names and cache hits inline, with two system calls per query.
+//! Only forwarded queries spawn a task.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,38 +13,32 @@ use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::tcp;
 use crate::wire::{DATAGRAM_BYTES, Transport};
 
-/// Some 2,500 questions wait while the node is busy; one that is dropped costs its pod five seconds. The kernel takes only what
-/// is used.
+/// The receive buffer size: about 2,500 queries. A dropped query costs its pod five seconds, and the kernel allocates only what is used.
 const WAITING_BYTES: usize = 1 << 20;
 
-/// Why the name server does not run.
+/// A fatal error of the DNS server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// An address cannot be served; another server may have it.
-    #[error("serve names at {0}")]
+    #[error("bind the DNS server to {0}")]
     Bind(SocketAddr, #[source] io::Error),
-    /// It has stopped by itself.
-    #[error("the name server has stopped")]
+    #[error("the DNS server stopped")]
     Stopped(#[source] io::Error),
 }
 
-/// A name server on some addresses; it serves while [`Server::run`] runs.
+/// A bound DNS server, driven by [`Server::run`].
 pub struct Server {
     sockets: Vec<(UdpSocket, TcpListener)>,
     names: DnsResolver,
 }
 
 impl Server {
-    /// Binds the addresses, by UDP and TCP.
-    ///
-    /// # Errors
-    /// An address is not this machine's, or is taken.
+    /// Binds UDP and TCP sockets. Fails if an address is not local or is in use.
     pub async fn bind(addresses: &[SocketAddr], names: DnsResolver) -> Result<Self, ServerError> {
         let mut sockets = Vec::new();
         for address in addresses {
             let failed = |error| ServerError::Bind(*address, error);
             let socket = UdpSocket::bind(address).await.map_err(failed)?;
-            // Without the privilege there is as much as anybody gets.
+            // Without the privilege, the size is capped at the system maximum.
             let _ = sockopt::set_socket_recv_buffer_size_force(&socket, WAITING_BYTES)
                 .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES));
             sockets.push((socket, TcpListener::bind(address).await.map_err(failed)?));
@@ -54,10 +46,7 @@ impl Server {
         Ok(Self { sockets, names })
     }
 
-    /// Serves until it fails; dropping the future stops it.
-    ///
-    /// # Errors
-    /// A socket failed.
+    /// Serves until a socket fails or the future is dropped.
     pub async fn run(self) -> Result<(), ServerError> {
         let mut tasks = JoinSet::new();
         for (socket, listener) in self.sockets {
@@ -69,7 +58,7 @@ impl Server {
     }
 }
 
-/// An answer that cannot be sent at once is dropped: nobody waits because another one does not take theirs.
+/// Serves UDP queries. A response that would block is dropped, so that one client cannot delay others.
 async fn datagrams(socket: Arc<UdpSocket>, names: DnsResolver) -> io::Result<()> {
     let mut message = vec![0; usize::from(DATAGRAM_BYTES)];
     let mut desk = QueryBuffers::default();
@@ -79,7 +68,7 @@ async fn datagrams(socket: Arc<UdpSocket>, names: DnsResolver) -> io::Result<()>
         match names.answer(&message[..length], (client.ip(), Transport::Udp), &mut desk) {
             Resolution::Answered => drop(socket.try_send_to(&desk.out, client)),
             Resolution::Later(later) => {
-                // The address is free for the next server as soon as this one has ended.
+                // Hold a weak reference, so that the address is released as soon as the server stops.
                 let socket = Arc::downgrade(&socket);
                 tokio::spawn(async move {
                     if let Some((answer, socket)) = later.answer().await.zip(socket.upgrade()) {

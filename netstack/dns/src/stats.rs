@@ -1,6 +1,5 @@
-//! What the name server has seen, for those who report it: how many questions, how they were answered, and who is silent.
-//!
-//! Counting is one addition for each answer; nothing here is looked at unless somebody asks.
+//! DNS statistics for metrics and node conditions: response counts and upstream health. Each response costs one atomic increment;
+//! everything else is computed on demand.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,59 +9,56 @@ use std::time::Instant;
 
 use crate::forward::UpstreamServer;
 
-/// See the module. It outlives servers, so counts only ever grow.
+/// DNS statistics. They outlive server restarts, so the counters are monotonic.
 #[derive(Debug, Default)]
 pub struct DnsStats {
     answers: [[AtomicU64; Outcome::ALL.len()]; Source::ALL.len()],
     upstreams: Mutex<Vec<Arc<UpstreamServer>>>,
 }
 
-/// Where an answer came from.
+/// The origin of a DNS response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The cluster's own names; and what was refused without asking anybody.
+    /// The cluster zone, or a local refusal.
     Cluster,
-    /// What another name server said earlier.
     Cache,
-    /// Another name server, or its silence.
+    /// An upstream's response or timeout.
     Upstream,
 }
 
-/// What an answer said.
+/// The response code class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The name exists, with such records or without.
+    /// NOERROR, with or without records.
     NoError,
-    /// It does not.
+    /// NXDOMAIN.
     NoSuchName,
-    /// It could not be found out.
+    /// SERVFAIL.
     Failure,
-    /// The question was not taken.
+    /// The query was rejected.
     Refused,
 }
 
-/// A name server that questions are passed on to.
+/// The statistics of one upstream DNS server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// Where it is.
     pub address: SocketAddr,
-    /// The stub domains that it is asked for; `.` if it is one of the machine's own, and so asked for all other names.
+    /// The server's stub domains; `.` marks one of the machine's default nameservers.
     pub domains: Vec<String>,
-    /// How many questions it was sent, probes too.
+    /// Queries sent, including probes.
     pub asked: u64,
-    /// How many of them it had not answered when nobody waited any more.
+    /// Queries that timed out or were abandoned.
     pub unanswered: u64,
-    /// Since when it has answered nothing. One that nobody has needed yet is not silent; one that is, is asked until it answers.
+    /// The time since which the server is down. An unused server counts as up; one that is down is probed until it responds.
     pub silent_since: Option<Instant>,
-    /// Whether it has handed a question of this node back to it.
+    /// True if the server forwarded one of this node's queries back to it.
     pub loops: bool,
 }
 
 impl Source {
-    /// Each of them.
     pub const ALL: [Self; 3] = [Self::Cluster, Self::Cache, Self::Upstream];
 
-    /// As the label of a metric.
+    /// The metric label value.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -74,10 +70,9 @@ impl Source {
 }
 
 impl Outcome {
-    /// Each of them.
     pub const ALL: [Self; 4] = [Self::NoError, Self::NoSuchName, Self::Failure, Self::Refused];
 
-    /// As `dig` says it.
+    /// The response code as `dig` prints it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -90,7 +85,7 @@ impl Outcome {
 }
 
 impl DnsStats {
-    /// How many questions were answered so, for each source and outcome.
+    /// The response count for each source and outcome.
     pub fn answers(&self) -> impl Iterator<Item = (Source, Outcome, u64)> {
         Source::ALL.into_iter().flat_map(move |source| {
             Outcome::ALL.map(|outcome| {
@@ -99,13 +94,13 @@ impl DnsStats {
         })
     }
 
-    /// How many questions were answered in all.
+    /// The total number of responses.
     #[must_use]
     pub fn queries(&self) -> u64 {
         self.answers().map(|(_, _, count)| count).sum()
     }
 
-    /// All that questions are passed on to now, by their addresses.
+    /// The current upstreams, sorted by address.
     #[must_use]
     pub fn upstreams(&self) -> Vec<Upstream> {
         let mut all: BTreeMap<SocketAddr, Upstream> = BTreeMap::new();
@@ -116,7 +111,7 @@ impl DnsStats {
         all.into_values().collect()
     }
 
-    /// Those of them that do not answer.
+    /// The upstreams that are not responding.
     #[must_use]
     pub fn silent(&self) -> Vec<Upstream> {
         self.upstreams().into_iter().filter(|it| it.silent_since.is_some()).collect()
@@ -132,7 +127,7 @@ impl DnsStats {
 }
 
 impl Upstream {
-    /// Takes in what is known of the same server from another domain.
+    /// Merges the statistics of the same server for another domain.
     fn add(&mut self, other: &Self) {
         self.domains.extend_from_slice(&other.domains);
         self.domains.sort();

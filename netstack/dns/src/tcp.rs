@@ -1,7 +1,7 @@
-//! Questions by TCP: hickory's own listener takes any number of connections, and spins when it gets no descriptors.
+//! DNS over TCP with a connection limit. hickory's listener has no limit and spins when file descriptors run out.
 //!
-//! Clients come by TCP when an answer does not fit into a datagram, and ask little. So there is always room for one more: the oldest
-//! connection of the client that has the most makes it.
+//! Clients use TCP briefly, after a truncated response, so a new connection is always accepted: it evicts the oldest connection of the
+//! client that has the most.
 
 use std::convert::Infallible;
 use std::io;
@@ -21,16 +21,16 @@ use tokio::task::JoinSet;
 use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::wire::Transport;
 
-/// Each may hold a message of 64 KiB and a descriptor. A resolver needs one (RFC 7766, 6.2.2), a node has some 100 pods.
+/// The connection limits. Each connection may hold 64 KiB. A resolver needs one (RFC 7766, 6.2.2), and a node runs about 100 pods.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 128, each: 8 };
 /// An idle client keeps its connection for this long (RFC 7766, 6.2.3: "a few seconds").
 const IDLE: Duration = Duration::from_secs(10);
-/// Questions are answered one by one, so hardly more than one answer waits.
+/// The response queue length. Queries are handled sequentially, so it rarely exceeds one.
 const ANSWERS_MAX: usize = 32;
-/// After an error of accept: for a connection that was closed to be gone.
+/// The delay after a failed accept, which lets an evicted connection close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Answers for ever; the connections end with it.
+/// Serves until the future is dropped, which closes all connections.
 pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Result<()> {
     let clients = UnauthenticatedPool::new(CONNECTIONS);
     let mut connections = JoinSet::new();
@@ -38,7 +38,7 @@ pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Resu
         let accepted = listener.accept().await;
         while connections.try_join_next().is_some() {}
         let Ok((stream, client)) = accepted else {
-            // There are no descriptors, mostly.
+            // The usual cause is file descriptor exhaustion.
             clients.close_one();
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
@@ -50,7 +50,7 @@ pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Resu
             let _place = place;
             tokio::select! {
                 () = answer(stream, client, &names) => {}
-                // Nothing is ever sent: it has to make room.
+                // Completes only when the connection is evicted.
                 _ = displaced => {}
             }
         });
@@ -73,7 +73,7 @@ async fn answer(stream: TcpStream, client: SocketAddr, names: &DnsResolver) {
             Resolution::Later(later) => later.answer().await,
             Resolution::Ignored => None,
         };
-        // Who says what is no question has nothing to say.
+        // Close the connection after a message that is not a query.
         let Some(answer) = answer else { return };
         if answers.send(SerialMessage::new(answer, client)).is_err() {
             return;

@@ -1,7 +1,7 @@
-//! Questions as they come, and answers as they go (RFC 1035, 4.1; EDNS: RFC 6891).
+//! DNS query parsing and response encoding (RFC 1035, 4.1; EDNS: RFC 6891).
 //!
-//! Nearly all questions are for addresses of the cluster, or for names that a search list made up. Their answers are written
-//! without making records first: the question is copied, and all that follows points into it.
+//! Most queries are for cluster addresses or for nonexistent names from the search list. A fast path answers them without building records:
+//! it copies the question and uses compression pointers into it.
 
 use std::net::IpAddr;
 
@@ -15,66 +15,64 @@ use hickory_resolver::proto::serialize::binary::{
     BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
 };
 
-/// For how long the cluster's names, and that one is not there, may be remembered. Asking again costs microseconds, and a pod that
-/// waits for a service to be made finds it soon.
+/// The positive and negative TTL of cluster names. It is short because a query costs microseconds and new Services should appear quickly.
 pub(crate) const TTL_SECONDS: u32 = 5;
-/// The most that is sent or asked for in one datagram: it is not fragmented on any path.
+/// The maximum UDP payload sent or advertised, chosen to avoid fragmentation.
 pub(crate) const DATAGRAM_BYTES: u16 = DEFAULT_MAX_PAYLOAD_LEN;
 
 const HEADER_BYTES: usize = 12;
-/// Of an OPT record without options.
+/// The size of an OPT record without options.
 const EDNS_BYTES: u16 = 11;
-/// Of a record whose name is a pointer, before its data.
+/// The size of a record with a compressed name, excluding its data.
 const RECORD_BYTES: usize = 12;
 const POINTER: u16 = 0xc000;
 
-/// How a question came.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// What somebody asks.
+/// A parsed DNS query.
 pub(crate) struct DnsQuery {
     pub(crate) query: Query,
     metadata: Metadata,
-    /// With EDNS: whether signatures are wanted.
+    /// The DNSSEC OK flag; `None` without EDNS.
     edns: Option<bool>,
-    /// How long the answer may be.
+    /// The maximum response size.
     pub(crate) room_bytes: u16,
-    /// Where the question ends in its message.
+    /// The offset of the end of the question section.
     end: usize,
 }
 
-/// Why a message is not answered by looking its name up.
+/// The handling of a message that is not a supported query.
 pub(crate) enum InvalidQuery {
-    /// It is too short to be answered, or an answer: two servers would never end.
+    /// A truncated header, or a response. Answering responses could loop between two servers.
     Ignored,
-    /// It is told so.
+    /// An unparsed message, answered with an error code.
     Refused(Metadata, ResponseCode),
-    /// The same, for one that could be read.
+    /// A parsed but unsupported query, answered with an error code.
     Declined(Box<DnsQuery>, ResponseCode),
 }
 
-/// An answer of records.
+/// The code, flags and records of a response.
 #[derive(Default)]
 pub(crate) struct Reply {
     pub(crate) code: ResponseCode,
     pub(crate) is_authoritative: bool,
-    /// An upstream has checked its signatures.
+    /// The AD flag: an upstream validated the DNSSEC signatures.
     pub(crate) is_authentic: bool,
     pub(crate) answers: Vec<Record>,
     pub(crate) authorities: Vec<Record>,
     pub(crate) additionals: Vec<Record>,
 }
 
-/// An answer of the zone that needs no records.
+/// A zone response that is encoded without building records.
 #[derive(Clone, Copy)]
 pub(crate) enum FastReply<'a> {
-    /// Of one family.
+    /// Addresses of one IP family.
     Addresses(&'a [IpAddr]),
-    /// None: the code, the zone that the name ends with, and the data of its SOA record (RFC 2308).
+    /// A negative response with the zone apex and its SOA data (RFC 2308).
     Nothing { code: ResponseCode, apex: &'a str, authority: &'a [u8] },
 }
 
@@ -109,12 +107,12 @@ impl DnsQuery {
         }
     }
 
-    /// Whether the asker wants signatures, and whether it checks them itself (RFC 4035, 3.2).
+    /// The DO and CD flags (RFC 4035, 3.2).
     pub(crate) fn signatures(&self) -> (bool, bool) {
         (self.edns == Some(true), self.metadata.checking_disabled)
     }
 
-    /// Writes the answer to `message`, which this was read from.
+    /// Encodes a fast-path response. `message` must be the bytes this query was parsed from.
     pub(crate) fn write_short(
         &self,
         message: &[u8],
@@ -129,14 +127,14 @@ impl DnsQuery {
                 FastReply::Nothing { code, apex, authority } => {
                     header.metadata.response_code = code;
                     header.counts.authorities = 1;
-                    // Behind it are a zero, the type and the class; before it a length.
+                    // The apex is preceded by a length byte and followed by the root label, type and class.
                     record(self.end - 5 - apex.len() - 1, RecordType::SOA, authority, encoder)
                 }
             }
         })
     }
 
-    /// Writes as much of an answer as there is room for.
+    /// Encodes a response, truncated to the size limit.
     pub(crate) fn write_reply(&self, reply: &Reply, out: &mut Vec<u8>) -> Result<(), ProtoError> {
         self.write(out, |encoder, Header { metadata, counts }| {
             metadata.response_code = reply.code;
@@ -163,7 +161,7 @@ impl DnsQuery {
         })
     }
 
-    /// Most clients take the first address, so each answer begins with another one.
+    /// Writes address records in rotated order, because most clients use the first.
     fn addresses(
         &self,
         all: &[IpAddr],
@@ -190,7 +188,7 @@ impl DnsQuery {
         self.room_bytes.saturating_sub(self.edns.map_or(0, |_| EDNS_BYTES))
     }
 
-    /// What all answers have: the header before `body`, and EDNS behind it for those who speak it.
+    /// Writes the header, then `body`, then an OPT record if the query used EDNS.
     fn write(
         &self,
         out: &mut Vec<u8>,
@@ -215,13 +213,13 @@ impl DnsQuery {
 }
 
 impl Reply {
-    /// Nothing but a code.
+    /// A response with a code and no records.
     pub(crate) fn of(code: ResponseCode) -> Self {
         Self { code, ..Self::default() }
     }
 }
 
-/// Writes the answer to a message that holds no question.
+/// Encodes an error response without a question section.
 pub(crate) fn write_refusal(
     asked: &Metadata,
     code: ResponseCode,
@@ -233,14 +231,14 @@ pub(crate) fn write_refusal(
     header.emit(&mut BinEncoder::new(out))
 }
 
-/// What this server says of itself.
+/// This server's OPT record.
 pub(crate) fn edns(wants_signatures: bool) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(DATAGRAM_BYTES).set_dnssec_ok(wants_signatures);
     edns
 }
 
-/// Spells a name as the zone has them: lower case, with dots. What no name of the zone has in a label becomes `?`.
+/// Normalizes a name for zone lookup: lower case, with dots. Characters that no zone label contains become `?`.
 pub(crate) fn spell(name: &Name, text: &mut String) {
     text.clear();
     for label in name {
@@ -254,23 +252,23 @@ pub(crate) fn spell(name: &Name, text: &mut String) {
     }
 }
 
-/// The other way; `None` if it is too long for a name.
+/// Parses a normalized name. Returns `None` if it is too long.
 pub(crate) fn name(text: &str) -> Option<Name> {
     Name::from_labels(text.split_terminator('.').map(str::as_bytes)).ok()
 }
 
-/// The one question, where it ends, and what the asker says of itself.
+/// Parses the single question, its end offset and the client's EDNS record.
 fn body(
     decoder: &mut BinDecoder<'_>,
     counts: HeaderCounts,
 ) -> Option<(Query, usize, Option<Edns>)> {
-    // A signature may stand beside EDNS.
+    // The additional section may hold a signature besides the OPT record.
     if (counts.queries, counts.answers, counts.authorities) != (1, 0, 0) || counts.additionals > 2 {
         return None;
     }
     let query = Query::read(decoder).ok()?;
     let end = decoder.index();
-    // A name that points into the header could not be copied into an answer.
+    // Reject a name with a pointer into the header, which could not be copied to the response.
     let name_bytes = query.name.iter().map(|label| label.len() + 1).sum::<usize>() + 1;
     if end != HEADER_BYTES + name_bytes + 4 {
         return None;
@@ -286,7 +284,7 @@ fn response(asked: &Metadata) -> Header {
     Header { metadata, counts: HeaderCounts::default() }
 }
 
-/// A record of the name that stands at `name_at` in the message.
+/// Writes a record whose name is a pointer to offset `name_at`.
 fn record(
     name_at: usize,
     kind: RecordType,

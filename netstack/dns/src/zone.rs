@@ -1,4 +1,4 @@
-//! The names of a cluster, as a pure view of its services.
+//! The cluster DNS zone, a pure view of Services. It is the counterpart of CoreDNS' kubernetes plugin.
 //!
 //! ```text
 //!  cluster.local                        SOA, NS
@@ -10,8 +10,8 @@
 //!       └─ _PORT._PROTOCOL              SRV
 //! ```
 //!
-//! No name is kept: a question is taken apart, and costs one look-up of its service, whether that is there or not. A name above one
-//! that exists, exists (RFC 8020). Names are lower case, without the trailing dot.
+//! Records are not stored: each query is parsed and costs one Service lookup. Ancestors of an existing name exist (RFC 8020). Names are
+//! lower case, without the trailing dot.
 
 mod reverse;
 mod service;
@@ -24,10 +24,10 @@ use std::sync::Arc;
 use self::service::Entry;
 pub use self::service::{Backend, Port, Service, ServiceKind};
 
-/// The version of the specification that the zone follows, as its `dns-version` record says.
+/// The specification version published in the `dns-version` record.
 const SCHEMA_VERSION: &str = "1.1.0";
 
-/// What a record says that is no address.
+/// The data of a record other than A or AAAA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordData {
     /// CNAME.
@@ -44,14 +44,14 @@ pub(crate) enum RecordData {
     Authority,
 }
 
-/// Which records a question is about.
+/// The record type of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueryType {
     V4,
     V6,
     Alias,
     Pointer,
-    /// SRV: no more than so many, for no more fit into the answer.
+    /// SRV, with the maximum number of records that fit in the response.
     Servers(usize),
     Text,
     NameServer,
@@ -60,43 +60,42 @@ pub(crate) enum QueryType {
     Other,
 }
 
-/// What the zone says to a question.
+/// The result of a zone lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer<'a> {
-    /// These, all of the family that was asked for.
+    /// Addresses of the queried IP family.
     Addresses(Cow<'a, [IpAddr]>),
-    /// These records.
     Records(Vec<RecordData>),
-    /// The name is another one's alias, which is asked for next.
+    /// A CNAME whose target must be looked up next.
     Alias(&'a str),
     /// The name exists without such records.
     NoData,
     /// The name does not exist.
     NoSuchName,
-    /// It may exist: the zone has not been told everything yet.
+    /// The name may exist, but the initial sync is incomplete.
     NotKnownYet,
-    /// The name is none of this zone's.
+    /// The name is outside this zone.
     Elsewhere,
 }
 
-/// All names of the cluster.
+/// The DNS zone of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zone {
     domain: String,
-    /// By `name.namespace`; only those that have a name.
+    /// The Services that have DNS records, by `name.namespace`.
     services: HashMap<Box<str>, Entry>,
-    /// How many of them a namespace has.
+    /// The number of such Services in each namespace.
     namespaces: HashMap<Box<str>, usize>,
-    /// What addresses are called, up to `.svc`.
+    /// PTR targets, without the suffix from `.svc` on.
     pointers: BTreeSet<(IpAddr, Box<str>)>,
-    /// Networks, and the lengths of their prefixes.
+    /// The cluster's CIDRs as network and prefix length.
     ranges: Vec<(IpAddr, u8)>,
     own: Vec<IpAddr>,
     is_whole: bool,
 }
 
 impl Zone {
-    /// A zone without services, that is served at the addresses `own`. `domain` is usually `cluster.local`.
+    /// Creates an empty zone served at the addresses `own`. `domain` is usually `cluster.local`.
     #[must_use]
     pub fn new(domain: &str, own: &[IpAddr]) -> Self {
         Self {
@@ -110,13 +109,12 @@ impl Zone {
         }
     }
 
-    /// It has been told of all services. Until then it does not say that a name is not there, for that would be remembered.
+    /// Marks the initial sync as complete. Until then the zone returns no NXDOMAIN, which clients would cache.
     pub fn set_whole(&mut self) {
         self.is_whole = true;
     }
 
-    /// The networks that are the cluster's own, each with the length of its prefix: nobody else is asked what an address of them is
-    /// called.
+    /// Sets the cluster's CIDRs. Reverse lookups within them are never forwarded.
     pub fn set_ranges(&mut self, ranges: Vec<(IpAddr, u8)>) {
         self.ranges = ranges;
     }
@@ -132,7 +130,7 @@ impl Zone {
         self.services.insert(key.into(), entry);
     }
 
-    /// Removes a service; one that is not there is no error.
+    /// Removes a Service if it exists.
     pub fn remove(&mut self, namespace: &str, name: &str) {
         let key = format!("{name}.{namespace}");
         let Some(entry) = self.services.remove(key.as_str()) else { return };
@@ -149,12 +147,12 @@ impl Zone {
         &self.domain
     }
 
-    /// The end of a name that this zone has answered for, at which its authority begins.
+    /// The zone apex for a name that this zone answered.
     pub(crate) fn apex(&self, name: &str) -> &str {
         reverse::apex(name).unwrap_or(&self.domain)
     }
 
-    /// Answers a question for a [`plain`] name.
+    /// Looks up a name normalized by [`plain`].
     pub(crate) fn lookup(&self, name: &str, kind: QueryType) -> Answer<'_> {
         let answer = match (below(name, &self.domain), reverse::apex(name)) {
             (Some(inside), _) => self.inside(inside, name, kind),
@@ -185,7 +183,7 @@ impl Zone {
         }
     }
 
-    /// `rest`: what stands before `.svc` in `name`.
+    /// Looks up a Service name. `rest` is the part of `name` before `.svc`.
     fn service(&self, rest: &str, name: &str, kind: QueryType) -> Answer<'_> {
         let mut dots = rest.rmatch_indices('.').map(|(at, _)| at);
         let (before, from) = match (dots.next(), dots.next()) {
@@ -201,7 +199,7 @@ impl Zone {
     }
 
     fn pointer(&self, name: &str, kind: QueryType) -> Answer<'_> {
-        /// Tenants say what is behind their services, so any number may name one address.
+        /// The maximum PTR records per address. Tenants control endpoints, so any number of names may share one.
         const NAMES_MAX: usize = 16;
         let Some(address) = reverse::address(name) else { return Answer::Elsewhere };
         let found = self.pointers.range((address, Box::default())..);
@@ -230,7 +228,7 @@ fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     if before.is_empty() { Some("") } else { before.strip_suffix('.') }
 }
 
-/// `10-1-2-3.namespace`: such names need no pod to exist, so each namespace has some.
+/// Looks up `10-1-2-3.namespace`. Such names resolve in every namespace, whether or not the pod exists.
 fn pod(rest: &str, kind: QueryType) -> Answer<'static> {
     let Some((label, namespace)) = rest.split_once('.') else { return Answer::NoData };
     match service::undashed(label) {
@@ -239,14 +237,14 @@ fn pod(rest: &str, kind: QueryType) -> Answer<'static> {
     }
 }
 
-/// Each once, those of IPv4 first.
+/// Sorts and deduplicates addresses, IPv4 first.
 fn sorted(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
     addresses.sort_unstable();
     addresses.dedup();
     addresses
 }
 
-/// The answer of a name that has these [`sorted`] addresses and nothing else.
+/// The answer for a name that has only these [`sorted`] addresses.
 fn addresses(all: &[IpAddr], kind: QueryType) -> Answer<'_> {
     match (kind, all.split_at(all.partition_point(IpAddr::is_ipv4))) {
         (QueryType::V4, (found @ [_, ..], _)) | (QueryType::V6, (_, found @ [_, ..])) => {
@@ -256,7 +254,7 @@ fn addresses(all: &[IpAddr], kind: QueryType) -> Answer<'_> {
     }
 }
 
-/// The same for addresses that are kept nowhere.
+/// The answer for a name whose addresses are computed rather than stored.
 fn owned(all: impl Iterator<Item = IpAddr>, kind: QueryType) -> Answer<'static> {
     match addresses(&sorted(all.collect()), kind) {
         Answer::Addresses(found) => Answer::Addresses(found.into_owned().into()),

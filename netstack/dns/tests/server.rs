@@ -1,4 +1,4 @@
-//! The server on real sockets, asked by a resolver like a pod's.
+//! DNS server tests over real sockets, with a resolver like a pod's.
 
 #[path = "server/upstreams.rs"]
 mod upstreams;
@@ -73,7 +73,7 @@ async fn addresses(resolver: &TokioResolver, name: &str) -> Result<Vec<IpAddr>, 
 }
 
 #[tokio::test]
-async fn services_are_answered_by_udp_and_tcp_and_changes_are_seen_at_once() {
+async fn services_resolve_over_udp_and_tcp_and_update_immediately() {
     let zone = zone("cluster.local", &[("redis", cluster(7))]);
     let server = start(zone.clone()).await;
     for tcp in [false, true] {
@@ -89,7 +89,7 @@ async fn services_are_answered_by_udp_and_tcp_and_changes_are_seen_at_once() {
 }
 
 #[tokio::test]
-async fn other_names_are_asked_of_the_upstream_and_followed_through_aliases() {
+async fn external_names_and_cname_targets_are_forwarded() {
     let upstream = start(zone("example.org", &[("www", cluster(9))])).await;
     let external = ServiceKind::External("www.default.svc.example.org".to_owned());
     let names = zone("cluster.local", &[("out", external)]);
@@ -104,7 +104,7 @@ async fn other_names_are_asked_of_the_upstream_and_followed_through_aliases() {
 }
 
 #[tokio::test]
-async fn without_an_upstream_other_names_are_refused_at_once() {
+async fn external_names_are_refused_without_upstream() {
     let server = start(zone("cluster.local", &[])).await;
     assert_eq!(
         addresses(&resolver(server, false), "example.org.").await,
@@ -113,13 +113,13 @@ async fn without_an_upstream_other_names_are_refused_at_once() {
 }
 
 #[tokio::test]
-async fn an_address_of_another_machine_is_an_error_that_names_it() {
+async fn bind_error_names_the_address() {
     let elsewhere = SocketAddr::from(([192, 0, 2, 1], 53));
     let error = Server::bind(&[elsewhere], zone("cluster.local", &[])).await.err();
-    assert_eq!(error.expect("no server").to_string(), "serve names at 192.0.2.1:53");
+    assert_eq!(error.expect("no server").to_string(), "bind the DNS server to 192.0.2.1:53");
 }
 
-/// The answer to a question by TCP; nothing if the server has closed.
+/// Sends a query over TCP. Returns `None` if the server closed the connection.
 async fn ask(stream: &mut TcpStream, name: &str) -> Option<Vec<u8>> {
     let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -135,7 +135,7 @@ async fn ask(stream: &mut TcpStream, name: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn clients_that_hold_connections_keep_nobody_from_asking() {
+async fn idle_connections_do_not_block_new_clients() {
     let server = start(zone("cluster.local", &[("redis", cluster(7))])).await;
     let connect = async |from: [u8; 4]| {
         let socket = TcpSocket::new_v4().expect("a socket");

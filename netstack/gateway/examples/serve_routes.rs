@@ -1,4 +1,4 @@
-//! The proxy by itself on one thread, for `make bench`: `serve_routes PLAIN_PORT SECURE_PORT BACKEND CHAIN KEY`, with 1,000 hosts.
+//! Standalone single-threaded gateway with 1,000 hosts for `make bench`: `serve_routes PLAIN_PORT SECURE_PORT BACKEND CHAIN KEY`.
 
 use std::error::Error;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use podium_gateway::{Options, Proxy};
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [plain, secure, endpoint, chain, key] = &arguments[..] else {
-        return Err("five arguments".into());
+        return Err("usage: serve_routes PLAIN_PORT SECURE_PORT BACKEND CHAIN KEY".into());
     };
     let port = |door: TlsMode| {
         let hosts = (0..999).map(|number| format!("{number}.example.org"));

@@ -1,4 +1,4 @@
-//! What has been served: the last requests, a line each, and counts by route. Nothing is written out before somebody asks.
+//! The gateway's in-memory access log and per-route metrics, formatted on demand.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -10,14 +10,14 @@ use podium_telemetry::{Exposition, Histogram};
 
 use crate::lock;
 
-/// About 2 MiB at most.
+/// The log capacity: at most about 2 MiB.
 const LINES_MAX: usize = 4096;
-/// Of method, host and path together.
+/// The limit on the combined length of method, host and path.
 const ASKED_BYTES_MAX: usize = 256;
-/// As nginx has it: the client has gone before its answer.
+/// nginx's status code for a client that disconnected before the response.
 const GONE: u16 = 499;
 
-/// One request. Its query is left out, as it often holds secrets.
+/// The log entry of one request. It omits the query string, which often holds secrets.
 #[derive(Debug)]
 pub(crate) struct AccessLogEntry {
     began: Instant,
@@ -31,7 +31,7 @@ pub(crate) struct AccessLogEntry {
 }
 
 impl AccessLogEntry {
-    /// Of a request that begins now.
+    /// Starts the entry of a new request.
     pub(crate) fn begin(client: IpAddr, [method, host, path]: [&str; 3]) -> Self {
         let parts = [method, " ", host, path];
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -44,7 +44,6 @@ impl AccessLogEntry {
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct AccessLog(Mutex<LogState>);
 
@@ -62,7 +61,7 @@ struct RouteStats {
 }
 
 impl AccessLog {
-    /// A request has ended.
+    /// Records a completed request.
     pub(crate) fn note(&self, mut line: AccessLogEntry) {
         line.took = line.began.elapsed();
         let mut kept = lock(&self.0);
@@ -77,7 +76,7 @@ impl AccessLog {
         kept.lines.push_back(line);
     }
 
-    /// Forgets the counts of routes that are no more.
+    /// Drops the metrics of deleted routes.
     pub(crate) fn keep_routes(&self, exists: impl Fn(&str) -> bool) {
         lock(&self.0).tallies.retain(|route, _| route.as_deref().is_none_or(&exists));
     }
@@ -104,15 +103,18 @@ impl AccessLog {
     pub(crate) fn write(&self, page: &mut Exposition) {
         let kept = lock(&self.0);
         let each = || kept.tallies.iter().map(|(route, it)| (route.as_deref().unwrap_or(""), it));
-        page.counter("podium_gateway_requests_total", "Requests, by their route and answer.");
+        page.counter("podium_gateway_requests_total", "Requests by route and status code.");
         for (route, tally) in each() {
             for (status, count) in &tally.by_status {
                 page.count(&[("code", &status.to_string()), ("route", route)], *count);
             }
         }
-        page.counter("podium_gateway_response_bytes_total", "Of the bodies of answers.");
+        page.counter("podium_gateway_response_bytes_total", "Bytes sent in response bodies.");
         each().for_each(|(route, tally)| page.count(&[("route", route)], tally.bytes));
-        page.histogram("podium_gateway_request_duration_seconds", "Until the end of the answer.");
+        page.histogram(
+            "podium_gateway_request_duration_seconds",
+            "Request duration until the response is complete.",
+        );
         each().for_each(|(route, tally)| page.times(&[("route", route)], &tally.times));
     }
 }
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_has_an_end_and_a_line_for_each_request_whatever_it_holds() {
+    fn access_log_is_bounded_with_one_line_per_request() {
         let (journal, path) = (AccessLog::default(), "/\n\"é".repeat(1000));
         for _ in 0..=LINES_MAX {
             journal.note(AccessLogEntry::begin([10, 0, 0, 1].into(), ["GET", "a.org", &path]));

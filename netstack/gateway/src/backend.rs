@@ -1,7 +1,7 @@
-//! The endpoints of a backend, taken in turn, and the connections to them, which are used again.
+//! Round-robin load balancing and connection pooling for a backend's endpoints.
 //!
-//! A request goes to another endpoint if none of it was sent. If a connection that was used before breaks without an answer, it does so
-//! only if sending it twice does no harm (RFC 9110, 9.2.2).
+//! A request is retried on another endpoint if none of it was sent. If a reused connection fails before the response, only idempotent
+//! requests are retried (RFC 9110, 9.2.2).
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,36 +19,35 @@ use crate::body::Body;
 use crate::connection::{BUFFER_BYTES, HEAD_BYTES_MAX, Socket, WINDOW_BYTES};
 use crate::lock;
 
-/// One lost SYN is sent again within it.
+/// The connect timeout, which allows one SYN retransmission.
 const CONNECT_LIMIT: Duration = Duration::from_millis(1500);
-/// What was sent and is not acknowledged by then went to a machine that is gone.
+/// The time after which unacknowledged data means that the endpoint's machine is down.
 const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(60);
-/// An endpoint that could not be reached is passed over for about as long as the cluster takes to notice a dead machine.
+/// The time for which an unreachable endpoint is skipped: about the time the cluster needs to detect a dead node.
 const SHUNNED: Duration = Duration::from_secs(5);
-/// Endpoints that a request is tried at.
+/// The maximum number of endpoints tried per request.
 const ATTEMPTS: usize = 4;
-/// Connections that wait for a request, to one endpoint.
+/// The maximum number of idle connections per endpoint.
 const IDLE_MAX: usize = 256;
-/// And how long each does.
+/// The lifetime of an idle connection.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Why there is no answer.
+/// A failure to get a response from a backend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Failure {
-    /// Nothing is behind the Service.
+    /// The Service has no endpoints.
     NoEndpoint,
-    /// What is there was not reached, or has broken off.
+    /// The endpoint was unreachable or closed the connection.
     Broken,
 }
 
-/// What an endpoint has answered.
 pub(crate) struct BackendResponse {
     pub(crate) response: Response<Incoming>,
     pub(crate) from: SocketAddr,
     pub(crate) lease: Option<PooledConnection>,
 }
 
-/// See the module.
+/// The endpoints of one backend and their pooled connections.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     endpoints: Mutex<Vec<Arc<Endpoint>>>,
@@ -56,7 +55,7 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// From now on there are these. Requests that are under way to others go on.
+    /// Replaces the endpoints. Requests in flight to removed ones continue.
     pub(crate) fn set(&self, addresses: &[SocketAddr]) {
         let mut endpoints = lock(&self.endpoints);
         let keep = |address: &SocketAddr| {
@@ -68,7 +67,7 @@ impl Pool {
         *endpoints = new;
     }
 
-    /// Closes connections that have waited too long.
+    /// Closes expired idle connections.
     pub(crate) fn sweep(&self) {
         for endpoint in lock(&self.endpoints).iter() {
             lock(&endpoint.idle).retain(|(_, since)| since.elapsed() < IDLE_LIMIT);
@@ -84,7 +83,7 @@ impl Pool {
         chosen.or_else(longest_ago).cloned().ok_or(Failure::NoEndpoint)
     }
 
-    /// A connection of its own.
+    /// Opens a dedicated connection to an endpoint.
     pub(crate) async fn connect(&self) -> Result<(TcpStream, SocketAddr), Failure> {
         for _ in 0..ATTEMPTS {
             let endpoint = self.next()?;
@@ -95,7 +94,7 @@ impl Pool {
         Err(Failure::Broken)
     }
 
-    /// Sends a request in the version of HTTP that it says, and waits for the head of the answer.
+    /// Sends a request with its own HTTP version and waits for the response headers.
     pub(crate) async fn send(
         &self,
         mut request: Request<Body>,
@@ -115,7 +114,7 @@ impl Pool {
     }
 }
 
-/// The same request once more, if its body is whole.
+/// Clones a request whose body is fully buffered.
 pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     let mut copy = Request::new(request.body().copy()?);
     *copy.method_mut() = request.method().clone();
@@ -125,7 +124,7 @@ pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     Some(copy)
 }
 
-/// The request, if it may be tried elsewhere.
+/// The failed request, if it may be retried on another endpoint.
 type RetryableRequest = Option<Box<Request<Body>>>;
 
 fn spare(request: &Request<Body>, is_used: bool) -> Option<Request<Body>> {
@@ -139,11 +138,11 @@ fn again(mut error: TrySendError<Request<Body>>, spare: Option<Request<Body>>) -
 #[derive(Debug)]
 struct Endpoint {
     address: SocketAddr,
-    /// When it could not be reached last.
+    /// The time of the last connection failure.
     failed: Mutex<Option<Instant>>,
-    /// The one that was used last is at the end.
+    /// Idle HTTP/1.1 connections, most recently used last.
     idle: Mutex<Vec<(http1::SendRequest<Body>, Instant)>>,
-    /// One for all requests of HTTP/2; locked while it is made.
+    /// The connection shared by all HTTP/2 requests; locked while connecting.
     shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
 }
 
@@ -210,20 +209,20 @@ impl Endpoint {
         })
     }
 
-    /// And whether it was used before.
+    /// Returns the HTTP/2 connection and whether it is reused.
     async fn http2(&self) -> Option<(http2::SendRequest<Body>, bool)> {
         let asked = Instant::now();
         let mut shared = self.shared.lock().await;
         if let Some(sender) = shared.as_ref().filter(|sender| !sender.is_closed()) {
             return Some((sender.clone(), true));
         }
-        // Those who have waited for one that failed do not each wait as long again.
+        // Requests that waited for a failed attempt fail without repeating it.
         if lock(&self.failed).is_some_and(|at| at > asked) {
             return None;
         }
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.initial_stream_window_size(WINDOW_BYTES).max_send_buf_size(BUFFER_BYTES);
-        // The connection is that of many clients: one that does not read must not use up its window.
+        // Many clients share this connection, so a stalled one must not exhaust its flow control window.
         builder.initial_connection_window_size(1 << 30).max_header_list_size(HEAD_BYTES_MAX);
         let (sender, connection) = builder.handshake(self.socket().await?).await.ok()?;
         tokio::spawn(connection);
@@ -243,21 +242,21 @@ impl Endpoint {
     }
 }
 
-/// A connection of HTTP/1.1 on which an answer comes. Dropped, it is closed.
+/// An HTTP/1.1 connection that is delivering a response. Dropping it closes it.
 pub(crate) struct PooledConnection {
     endpoint: Arc<Endpoint>,
     sender: http1::SendRequest<Body>,
-    /// Whether the request was all sent before its answer, for sure.
+    /// True if the request is known to have been fully sent before the response.
     is_sent: bool,
 }
 
 impl PooledConnection {
-    /// The answer has ended.
+    /// Returns the connection to the pool after the response is complete.
     pub(crate) fn release(mut self) {
         if self.is_sent || self.sender.is_ready() {
             return self.put_back();
         }
-        // The next request is not to wait for the rest of somebody's upload.
+        // Wait for the upload to finish first, so that it does not delay the next request.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if self.sender.ready().await.is_ok() {

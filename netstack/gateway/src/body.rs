@@ -1,4 +1,4 @@
-//! Bodies on their way through: frame by frame, trailers too.
+//! Streaming of proxied HTTP bodies, including trailers.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,12 +13,12 @@ use crate::connection::InFlightRequest;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Of a request or an answer.
+/// A request or response body.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// All of it is here, so it can be sent twice.
+    /// A fully buffered body, which can be resent.
     Whole(Bytes),
-    /// It still comes.
+    /// A streaming body.
     Coming(Incoming),
 }
 
@@ -29,7 +29,7 @@ impl Body {
         if incoming.is_end_stream() { Self::EMPTY } else { Self::Coming(incoming) }
     }
 
-    /// The same once more, if it is whole.
+    /// Clones a buffered body.
     pub(crate) fn copy(&self) -> Option<Self> {
         match self {
             Self::Whole(bytes) => Some(Self::Whole(bytes.clone())),
@@ -37,7 +37,7 @@ impl Body {
         }
     }
 
-    /// Waits for all of it, if it says that it has no more than so many bytes.
+    /// Buffers the body if its declared length is at most `most_bytes`.
     pub(crate) async fn gather(&mut self, most_bytes: u64) -> Result<(), Error> {
         if self.size_hint().exact().is_some_and(|bytes| bytes <= most_bytes) {
             let mut all = Vec::new();
@@ -80,18 +80,18 @@ impl hyper::body::Body for Body {
     }
 }
 
-/// The body of an answer, and what ends with it.
+/// A response body with the resources that are held until it ends.
 pub(crate) struct ResponseBody {
     pub(crate) body: Body,
-    /// The connection that it comes by.
+    /// The backend connection that delivers the body.
     pub(crate) lease: Option<PooledConnection>,
-    /// When it is broken off.
+    /// The route's timeout.
     pub(crate) deadline: Option<Pin<Box<Sleep>>>,
     pub(crate) visit: InFlightRequest,
 }
 
 impl ResponseBody {
-    /// All has come: the connection is free for another request.
+    /// Returns the backend connection to the pool once the body is complete.
     fn release(&mut self) {
         if let Some(lease) = self.lease.take() {
             lease.release();
@@ -108,7 +108,7 @@ impl hyper::body::Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         if self.deadline.as_mut().is_some_and(|it| it.as_mut().poll(context).is_ready()) {
-            return Poll::Ready(Some(Err("the route's time is over".into())));
+            return Poll::Ready(Some(Err("route timeout exceeded".into())));
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {

@@ -1,5 +1,4 @@
-//! A client's connection: TLS is ended or passed on, HTTP is spoken in the version that the client begins with, and a WebSocket is what
-//! is left of it.
+//! Client connections of the gateway: TLS termination or passthrough, HTTP version detection, and WebSocket tunnels.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,42 +23,42 @@ use crate::routing::Action;
 use crate::table::TlsMode;
 use crate::{lock, request, tls};
 
-/// What is held of a body on its way, and the largest head of HTTP/1.1.
+/// The body buffer size, which also limits HTTP/1.1 headers.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
-/// The largest head of HTTP/2.
+/// The maximum HTTP/2 header list size.
 pub(crate) const HEAD_BYTES_MAX: u32 = 64 * 1024;
-/// What may be sent ahead in HTTP/2: 20 Mbit/s from 50 ms away.
+/// The HTTP/2 flow control window: 20 Mbit/s at a round-trip time of 50 ms.
 pub(crate) const WINDOW_BYTES: u32 = 128 * 1024;
-/// As RFC 9113, 6.5.2 advises.
+/// The concurrent stream limit that RFC 9113, 6.5.2 recommends.
 const STREAMS_MAX: u32 = 100;
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// One type for all that HTTP is spoken on, so that the program has that code once.
+/// A type-erased socket, so that the HTTP code is instantiated only once.
 pub(crate) type Socket = TokioIo<Box<dyn Stream>>;
 
-/// Who is at the other end, as requests need it.
+/// The connection state that a client's requests share.
 pub(crate) struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) address: IpAddr,
-    /// Ours.
+    /// The local port.
     pub(crate) port: u16,
-    /// These two as they stand in headers.
+    /// The client address and local port as header values.
     pub(crate) told: [HeaderValue; 2],
-    /// The name that it has asked for in TLS, which may be empty; none without TLS.
+    /// The SNI name, which may be empty; `None` without TLS.
     pub(crate) server_name: Option<String>,
     activity: Arc<Activity>,
-    /// The two ends of a WebSocket that was agreed on.
+    /// The client and backend sides of an accepted WebSocket upgrade.
     pub(crate) upgrade: Mutex<Option<[OnUpgrade; 2]>>,
 }
 
-/// A request, from its head to the end of its answer. Dropped, it is in the journal.
+/// A request from its headers to the end of its response. Dropping it writes the access log entry.
 pub(crate) struct InFlightRequest {
     client: Arc<Client>,
     line: Option<AccessLogEntry>,
-    /// Among the streams that are under way.
+    /// The request's slot in the HTTP/2 stream limit.
     place: Option<ConnectionSlot<Closer>>,
 }
 
@@ -70,7 +69,8 @@ impl InFlightRequest {
         Self { client: Arc::clone(client), line, place: None }
     }
 
-    /// It is a stream of HTTP/2. Were the newest refused, a few clients that never read would keep all browsers out.
+    /// Counts the request as an HTTP/2 stream. At the limit an old stream is evicted; rejecting new ones would let a few stalled clients
+    /// lock out all browsers.
     pub(crate) fn count_as_stream(&mut self) {
         let closer = Closer(Some(Arc::clone(&self.client.activity)));
         self.place = Some(self.client.shared.streams.enter(self.client.address, closer));
@@ -95,7 +95,7 @@ impl Drop for InFlightRequest {
     }
 }
 
-/// Until one side ends it, or it has had its time. What goes wrong with a stranger's connection is told to nobody.
+/// Serves a connection until either side closes it or it times out. Connection errors are not logged.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
     let Ok(address_told) = HeaderValue::try_from(address.to_string()) else { return };
     let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
@@ -128,7 +128,7 @@ async fn open(mut client: Client, stream: MonitoredSocket) -> io::Result<()> {
     }
 }
 
-/// What becomes of TLS for a name.
+/// The TLS termination or passthrough settings for a server name.
 enum TlsHandling {
     Ended(Arc<ServerConfig>),
     Passed(Arc<Action>),
@@ -144,7 +144,7 @@ fn way(client: &Client, name: &str) -> Option<TlsHandling> {
     }
 }
 
-/// Gives what is inside, if TLS ends here.
+/// Handles TLS, and returns the decrypted stream if it is terminated here.
 async fn open_secure(
     client: &mut Client,
     mut stream: MonitoredSocket,

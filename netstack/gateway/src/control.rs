@@ -1,7 +1,7 @@
-//! What the node and the proxy's process say to each other, on a socket that only root can reach: an order, then a text in answer.
+//! The control protocol between the node daemon and the gateway process, on a root-only socket. Each request gets a text response.
 //!
-//! Both are the same program, so the form is no promise to other versions. The node believes the process nothing: an answer has an end
-//! in size and in time, and is only ever shown.
+//! Both sides are the same binary, so the format is not stable across versions. The daemon does not trust the process: responses are
+//! limited in size and time, and are only displayed.
 
 use std::io;
 use std::path::Path;
@@ -20,19 +20,20 @@ use crate::Proxy;
 use crate::process::ROLE;
 use crate::table::{Endpoints, Table};
 
-/// More than a store holds of routes and certificates.
+/// The request size limit, larger than all routes and certificates that a store can hold.
 const ORDER_BYTES_MAX: u32 = 1 << 30;
-/// The metrics of some thousand routes.
+/// The response size limit, enough for the metrics of a few thousand routes.
 const ANSWER_BYTES_MAX: u32 = 16 << 20;
-/// For a start, and for a thousand new keys on a slow machine.
+/// The timeout for startup and requests, enough to load a thousand keys on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the node wants.
+/// A request from the node daemon to the gateway process.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// [`Proxy::serve`]; answered with [`Proxy::troubles`]. After a table without ports the process ends with its last connection.
+    /// Calls [`Proxy::serve`] and returns [`Proxy::troubles`]. After a table without ports, the process exits when its last connection
+    /// closes.
     Serve(Table, Endpoints),
-    /// [`Proxy::place`]; answered likewise.
+    /// Calls [`Proxy::place`] and returns [`Proxy::troubles`].
     Place(Endpoints),
     /// [`Proxy::metrics`].
     Metrics,
@@ -40,20 +41,17 @@ pub enum ControlRequest {
     Log,
 }
 
-/// The process, as the node has it. Dropping this leaves it running.
+/// A connection to the gateway process. Dropping it leaves the process running.
 #[derive(Debug)]
 pub struct ControlClient(UnixStream);
 
 impl ControlClient {
-    /// The one that runs, if one does.
+    /// Connects to a running gateway process, if there is one.
     pub async fn find(socket: &Path) -> Option<Self> {
         UnixStream::connect(socket).await.ok().map(Self)
     }
 
-    /// Starts a program as [`ROLE`].
-    ///
-    /// # Errors
-    /// It cannot be started, or does not listen.
+    /// Starts `program` with the argument [`ROLE`] and connects to it.
     pub async fn start(program: &Path, socket: &Path) -> io::Result<Self> {
         let mut command = Command::new(program);
         command.arg(ROLE).arg(socket).env_clear().process_group(0);
@@ -68,10 +66,8 @@ impl ControlClient {
         UnixStream::connect(socket).await.map(Self)
     }
 
-    /// When it returns, the order is carried out.
-    ///
-    /// # Errors
-    /// The process has ended, or hangs. It is not to be asked again.
+    /// Sends a request and waits until it has been applied. After an error the process has exited or hangs, and this client must not be
+    /// reused.
     pub async fn ask(&mut self, order: &ControlRequest) -> io::Result<String> {
         let order = postcard::to_stdvec(order).map_err(io::Error::other)?;
         let answered = async {
@@ -81,14 +77,14 @@ impl ControlClient {
         String::from_utf8(timeout(PATIENCE, answered).await??).map_err(io::Error::other)
     }
 
-    /// Returns when the process has ended, or speaks unasked. Safe to cancel.
+    /// Waits until the process exits or sends unsolicited data. Cancel-safe.
     pub async fn ended(&mut self) {
         let _ = self.0.read_u8().await;
     }
 
-    /// Ends the process, unless it has ended.
+    /// Kills the process unless it has exited.
     pub fn kill(self) {
-        // The number of one that has ended may be another's by now.
+        // The PID of an exited process may have been reused.
         let has_ended = matches!(self.0.try_read(&mut [0]), Ok(0));
         let pid = self.0.peer_cred().ok().and_then(|peer| Pid::from_raw(peer.pid()?));
         if let Some(pid) = pid.filter(|_| !has_ended) {
@@ -97,7 +93,7 @@ impl ControlClient {
     }
 }
 
-/// Carries out what comes on a connection, until it ends.
+/// Handles control requests until the connection closes.
 pub(crate) async fn obey(proxy: Arc<Proxy>, mut node: UnixStream) -> io::Result<()> {
     loop {
         let (order, proxy) = (read(&mut node, ORDER_BYTES_MAX).await?, Arc::clone(&proxy));
@@ -110,7 +106,7 @@ pub(crate) async fn obey(proxy: Arc<Proxy>, mut node: UnixStream) -> io::Result<
             }
             io::Result::Ok(proxy.troubles())
         };
-        // Keys and expressions take time, in which requests go on.
+        // Loading keys and compiling regular expressions must not block HTTP requests.
         let answer = tokio::task::spawn_blocking(carry_out).await??;
         write(&mut node, answer.as_bytes()).await?;
     }
@@ -124,7 +120,9 @@ async fn write(stream: &mut UnixStream, frame: &[u8]) -> io::Result<()> {
 async fn read(stream: &mut UnixStream, most_bytes: u32) -> io::Result<Vec<u8>> {
     let bytes = stream.read_u32().await?;
     if bytes > most_bytes {
-        return Err(io::Error::other(format!("a frame of {bytes} bytes")));
+        return Err(io::Error::other(format!(
+            "control frame of {bytes} bytes exceeds the size limit"
+        )));
     }
     let mut frame = vec![0; bytes as usize];
     stream.read_exact(&mut frame).await?;

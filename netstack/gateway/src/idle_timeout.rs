@@ -1,4 +1,4 @@
-//! When a connection has had its time. One timer for each connection, and none for a request.
+//! Idle and stall timeouts of client connections, with one timer per connection and none per request.
 
 use std::io;
 use std::pin::Pin;
@@ -12,29 +12,29 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-/// Seconds, as all of these: for the handshake and the head of the first request, however it trickles.
+/// Seconds allowed for the TLS handshake and the first request's headers, regardless of progress.
 const FIRST: u32 = 10;
-/// From an answer to the end of the next head. Above the minute after which the clouds' balancers let go.
+/// Seconds from a response to the end of the next request's headers. Longer than the 60 s idle timeout of cloud load balancers.
 const IDLE: u32 = 75;
-/// Without a byte in either direction, while a request is under way.
+/// Seconds without traffic while a request is in flight.
 const STALLED: u32 = 300;
-/// The same of a WebSocket, and of TLS that is passed through.
+/// Seconds without traffic on a WebSocket or TLS passthrough connection.
 const QUIET: u32 = 3600;
-/// Between two looks.
+/// Seconds between checks.
 const STEP: u32 = 5;
 
-/// What goes on in a connection.
+/// The request and traffic activity of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     under_way: AtomicUsize,
-    /// Since the last look.
+    /// True if a request completed since the last check.
     has_worked: AtomicBool,
     has_moved: AtomicBool,
     is_tunnel: AtomicBool,
     displaced: Notify,
 }
 
-/// Dropped while it has one, it closes that connection.
+/// Closes its connection, if it holds one, when dropped.
 pub(crate) struct Closer(pub(crate) Option<Arc<Activity>>);
 
 impl Drop for Closer {
@@ -46,23 +46,23 @@ impl Drop for Closer {
 }
 
 impl Activity {
-    /// A request begins.
+    /// Records the start of a request.
     pub(crate) fn begin(&self) {
         self.under_way.fetch_add(1, Relaxed);
     }
 
-    /// Its answer has ended.
+    /// Records the end of a response.
     pub(crate) fn end(&self) {
         self.has_worked.store(true, Relaxed);
         self.under_way.fetch_sub(1, Relaxed);
     }
 
-    /// From now on it carries bytes that are not read.
+    /// Marks the connection as an opaque tunnel.
     pub(crate) fn tunnel(&self) {
         self.is_tunnel.store(true, Relaxed);
     }
 
-    /// Returns when the connection is to be closed. The limits above count in `unit`.
+    /// Waits until the connection must be closed. `unit` is the duration of one second in the timeouts.
     pub(crate) async fn overdue(&self, unit: Duration) {
         let mut patience = IdleTimeouts::default();
         while patience.lasts(self) {
@@ -84,7 +84,7 @@ struct IdleTimeouts {
 }
 
 impl IdleTimeouts {
-    /// Whether it lasts for another step.
+    /// Advances by one check interval and returns whether the connection may stay open.
     fn lasts(&mut self, activity: &Activity) -> bool {
         let is_busy = activity.under_way.load(Relaxed) > 0;
         if activity.has_worked.swap(false, Relaxed) || is_busy {
@@ -103,7 +103,7 @@ impl IdleTimeouts {
     }
 }
 
-/// A client's socket, which tells when bytes move.
+/// A client socket that records traffic as activity.
 pub(crate) struct MonitoredSocket(pub(crate) TcpStream, pub(crate) Arc<Activity>);
 
 impl MonitoredSocket {
@@ -162,7 +162,7 @@ impl AsyncWrite for MonitoredSocket {
 mod tests {
     use super::*;
 
-    /// After how long it is closed, if this happens before each look.
+    /// Returns the time until the connection is closed if `each` runs before every check.
     fn lasts(activity: &Activity, each: impl Fn(&Activity)) -> u32 {
         let mut patience = IdleTimeouts::default();
         let look = |_: &u32| {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_keep_a_request_alive_but_not_a_head_that_never_ends() {
+    fn traffic_extends_requests_but_not_incomplete_headers() {
         let trickles = |activity: &Activity| activity.has_moved.store(true, Relaxed);
         let activity = Activity::default();
         assert_eq!(lasts(&activity, trickles), FIRST);

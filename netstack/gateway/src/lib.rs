@@ -1,17 +1,18 @@
-//! The proxy behind Ingresses and Gateways: it is given a [`table::Table`], and passes requests on as that says.
+//! The reverse proxy for Ingress and Gateway API, the counterpart of ingress-nginx's or Envoy's data plane. It routes requests by a
+//! [`table::Table`].
 //!
 //! ```text
 //!  node ── control ──► Proxy ── table ──► routing
 //!                        │                   │
-//!  stranger ── port ──► connection ──► request ──► backend ──► pod
-//!                        └── TLS that is passed through ──┘
+//!  client ── port ──► connection ──► request ──► backend ──► pod
+//!                        └───── TLS passthrough ────┘
 //! ```
 //!
-//! It knows nothing of the cluster: what objects mean, and which of two rules comes first, is decided before (`podium_gateway_routes`). On a
-//! machine it is a process of its own that has given up all but its ports ([`process`]).
+//! It knows no API objects: `podium_gateway_routes` translates them and orders the rules. On a machine it runs as a separate unprivileged
+//! [`process`].
 //!
-//! Invariants: a new table closes no connection; a request is passed on as it was matched, path and headers; whatever a stranger can
-//! hold has an end in number and in time.
+//! Invariants: a table update closes no connection; a request is forwarded with the path and headers that were matched; every resource that
+//! a client can hold is limited in amount and time.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -34,7 +35,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use proxy::{Options, Proxy};
 
-/// No holder of a lock here can leave it half changed.
+/// Locks and ignores poisoning, because no holder can leave partial changes.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

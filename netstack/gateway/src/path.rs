@@ -1,9 +1,9 @@
-//! The normal form of a path, in which it is both matched and passed on (RFC 3986, 6.2.2): letters and digits are not escaped, no
-//! segment is `.` or `..`, and none but the last is empty. So no backend reads a path as another than the one that its rule was for.
+//! URL path normalization (RFC 3986, 6.2.2): letters and digits are unescaped, dot segments are removed, and only the last segment may be
+//! empty. The normalized path is both matched and forwarded, so a backend cannot interpret it differently.
 
 use std::borrow::Cow;
 
-/// `None` for what is no path, and for what backends differ about: `..` beside an escaped slash, a backslash or a semicolon.
+/// Normalizes a path. Returns `None` if it is invalid or ambiguous: `..` next to an escaped slash, a backslash or a semicolon.
 #[must_use]
 pub fn normal(path: &str) -> Option<Cow<'_, str>> {
     let rest = path.strip_prefix('/')?;
@@ -41,7 +41,7 @@ fn unescape_letters(text: &str) -> Option<String> {
     Some(plain)
 }
 
-/// The byte that the two digits at the beginning stand for.
+/// Decodes two leading hexadecimal digits.
 fn escaped(digits: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
     u8::try_from(digit(0)?.saturating_mul(16).saturating_add(digit(1)?)).ok()
@@ -52,7 +52,7 @@ fn hides_a_step_back(segment: &str) -> bool {
     parted.split(['/', '\\']).any(|part| part.split(';').next() == Some(".."))
 }
 
-/// A name or a value of a query, as its sender meant it.
+/// Decodes a query parameter's name or value.
 pub(crate) fn unescape(text: &str) -> Vec<u8> {
     let (mut rest, mut plain) = (text.as_bytes(), Vec::new());
     while let [byte, behind @ ..] = rest {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_has_one_form_or_is_refused() {
+    fn paths_are_normalized_or_rejected() {
         for (given, expected) in [
             ("/", Some("/")),
             ("/a/b.c/", Some("/a/b.c/")),
@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_normal_form_stays_and_never_steps_back(path in r"/([/.a;\\%é]|%2[eEf5]){0,12}") {
+        fn normalization_is_idempotent_and_removes_dot_segments(path in r"/([/.a;\\%é]|%2[eEf5]){0,12}") {
             if let Some(once) = normal(&path) {
                 prop_assert_eq!(normal(&once), Some(once.clone()));
                 let plain = unescape(&once);

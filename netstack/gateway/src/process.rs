@@ -1,8 +1,8 @@
-//! The proxy as a process: `node gateway SOCKET`.
+//! The sandboxed gateway process, `node gateway SOCKET`.
 //!
-//! Before it reads a stranger's byte it has an empty folder for its root, a user of its own, no right but to listen on low ports, and a
-//! ceiling of memory at which it ends. It does not need the node that started it: the next one finds it by its socket. Without a table it
-//! ends by itself.
+//! Before reading client data it chroots to an empty directory, switches to its own user, keeps only the capability to bind low ports, and
+//! sets a fatal memory limit. It survives restarts of the node daemon, which reconnects through the socket. It exits when it has no route
+//! table.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
@@ -18,29 +18,29 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use crate::{Options, Proxy, control};
 
-/// The first argument of the program.
+/// The first argument, which selects gateway mode.
 pub const ROLE: &str = "gateway";
 
-/// Of the machine's memory it may take this part, and at least so much.
+/// The divisor that gives the memory limit from the machine's memory.
 const MEMORY_PART: u64 = 4;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// What a busy connection takes with the one to its endpoint: buffers on both sides, and TLS.
+/// The memory of a busy client connection and its backend connection, including TLS.
 const CONNECTION_BYTES: u64 = 128 << 10;
-/// Each has one to an endpoint beside it, and the process has 65,536 descriptors.
+/// The connection limit. Each client needs a second descriptor for the backend, and the process has 65,536.
 const CONNECTIONS_MAX: u64 = 24_000;
-/// More would mostly wait for each other, and the cores are the pods'.
+/// The worker thread limit. More threads would mostly contend, and take CPU from pods.
 const WORKERS_MAX: usize = 8;
-/// For orders.
+/// Threads for control requests.
 const BLOCKING_THREADS_MAX: usize = 2;
-/// Between two rounds of [`Proxy::tend`].
+/// The interval between calls of [`Proxy::tend`].
 const ROUND: Duration = Duration::from_secs(2);
-/// So many rounds connections have to end in when there are no routes any more.
+/// The number of intervals for which connections may drain after the last route is removed.
 const LAST_ROUNDS: u32 = 15;
 
-/// Serves as this user and group, until it is not needed any more. No other thread may run yet.
+/// Serves with `user` as UID and GID until no longer needed. Must be called before any other thread starts.
 ///
 /// # Errors
-/// The socket cannot be made, or the privileges cannot be given up.
+/// The socket cannot be created, or privileges cannot be dropped.
 pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     let _ = fs::remove_file(socket);
     let listener = UnixListener::bind(socket)?;
@@ -62,15 +62,15 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
         connections: (memory_bytes / CONNECTION_BYTES).min(CONNECTIONS_MAX) as usize,
         second: Duration::from_secs(1),
     });
-    // Who has started it waits for this.
+    // Signal readiness to the parent.
     writeln!(io::stdout())?;
     runtime.block_on(serve(Arc::new(proxy), listener))
 }
 
 fn confine(root: &Path, user: u32, memory_bytes: u64) -> io::Result<()> {
-    // The node is the last to go when memory runs out, and its children would be so too.
+    // Do not inherit the node daemon's protection from the OOM killer.
     let _ = fs::write("/proc/self/oom_score_adj", "0");
-    // None for threads: it would count those of every pod that names this user, and such a pod could leave it none.
+    // Set no thread limit: it is per UID, so a pod running as this user could exhaust it.
     for (resource, most) in [(Resource::Data, memory_bytes), (Resource::Core, 0)] {
         process::setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?;
     }
@@ -102,7 +102,7 @@ async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
             _ = rounds.tick() => {
                 proxy.tend();
                 unused_rounds = if proxy.is_unused() { unused_rounds.saturating_add(1) } else { 0 };
-                // A node that is connected is about to say something.
+                // A connected node daemon is about to send a request.
                 let is_alone = proxy.connections() == 0 && Arc::strong_count(&proxy) == 1;
                 if unused_rounds > LAST_ROUNDS || unused_rounds > 1 && is_alone {
                     return Ok(());

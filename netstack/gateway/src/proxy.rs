@@ -1,4 +1,4 @@
-//! The proxy as a whole: its ports, its table, and how much strangers may have of it.
+//! The gateway proxy: listeners, the active route table, and client resource limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,39 +20,39 @@ use crate::routing::Routing;
 use crate::table::{Endpoints, Table};
 use crate::{connection, lock};
 
-/// Connections that the kernel holds until they are taken.
+/// The listen backlog.
 const BACKLOG: i32 = 4096;
-/// Sessions of TLS that can be taken up again; about 200 bytes each.
+/// The size of the TLS session cache; about 200 bytes per session.
 const SESSIONS: usize = 4096;
-/// Until a connection that was told to make room has done so.
+/// The delay after a failed accept, which lets an evicted connection close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// How a proxy is to be.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Where it listens; `::` stands for all addresses of both families.
+    /// The listen address; `::` means all addresses of both IP families.
     pub address: IpAddr,
-    /// With one more, whoever has the most loses the oldest. The same holds of half as many streams of HTTP/2, where the connection goes too.
+    /// The connection limit. Above it, the client with the most connections loses its oldest. HTTP/2 streams are limited likewise to half
+    /// this number, and evicting one closes its connection.
     pub connections: usize,
-    /// How long a second of its patience with clients is.
+    /// The duration of one second in client timeouts.
     pub second: Duration,
 }
 
-/// See the crate. It serves on the runtime in which it is given its tables, until it is dropped.
+/// The gateway proxy. It runs on the Tokio runtime in which it receives its tables, until dropped.
 pub struct Proxy {
     shared: Arc<Shared>,
     sessions: Arc<dyn StoresServerSessions>,
-    /// Locked while anything changes.
+    /// The listeners. This lock also serializes all updates.
     ports: Mutex<BTreeMap<u16, io::Result<ListenerTask>>>,
 }
 
-/// What all connections have.
+/// State shared by all connections.
 pub(crate) struct Shared {
     pub(crate) options: Options,
     routing: Mutex<Arc<Routing>>,
     connections: UnauthenticatedPool<oneshot::Sender<()>>,
     pub(crate) streams: UnauthenticatedPool<Closer>,
-    /// For mirrors.
+    /// The limit on mirrored requests.
     pub(crate) copies: Quota<IpAddr>,
     pub(crate) journal: AccessLog,
 }
@@ -72,16 +72,16 @@ impl Drop for ListenerTask {
 }
 
 impl Proxy {
-    /// Without a table, and so without a port.
+    /// Creates a proxy with no routes and no listeners.
     #[must_use]
     pub fn new(options: Options) -> Self {
         let all = options.connections;
         let shared = Shared {
             options,
             routing: Mutex::default(),
-            // All clients may have one address, that of a balancer.
+            // Behind a load balancer, all clients may share one address.
             connections: UnauthenticatedPool::new(QuotaLimits { all, each: all }),
-            // One whose client does not read holds more than a connection does.
+            // A stalled stream holds more memory than a connection.
             streams: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
             copies: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
             journal: AccessLog::default(),
@@ -90,7 +90,7 @@ impl Proxy {
         Self { shared: Arc::new(shared), sessions, ports: Mutex::default() }
     }
 
-    /// Serves by this table from now on; backends that are not among the endpoints keep those that they have.
+    /// Activates a route table. Backends missing from `endpoints` keep their current endpoints.
     pub fn serve(&self, table: Table, endpoints: &Endpoints) {
         let mut ports = lock(&self.ports);
         let routing = Arc::new(self.shared.routing().next(table, &self.sessions));
@@ -101,13 +101,13 @@ impl Proxy {
         self.listen(&mut ports);
     }
 
-    /// These backends are elsewhere now. When it returns, no further request is given to an endpoint that has gone.
+    /// Updates backend endpoints. After it returns, no new request goes to a removed endpoint.
     pub fn place(&self, endpoints: &Endpoints) {
         let _changing = lock(&self.ports);
         place(&self.shared.routing(), endpoints);
     }
 
-    /// To be called now and then: tries ports again that were taken, and closes unused connections to endpoints.
+    /// Periodic maintenance: retries failed listeners and closes idle backend connections.
     pub fn tend(&self) {
         self.listen(&mut lock(&self.ports));
         self.shared.routing().pools.values().for_each(|pool| pool.sweep());
@@ -124,19 +124,19 @@ impl Proxy {
         }
     }
 
-    /// Whether its table has no port.
+    /// Returns whether the route table has no ports.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.shared.routing().ports.is_empty()
     }
 
-    /// Of clients.
+    /// The number of open client connections.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.shared.connections.count()
     }
 
-    /// The ports that it cannot listen on, and why, for people; empty if there is none.
+    /// A readable list of the ports that could not be bound and why; empty if there are none.
     #[must_use]
     pub fn troubles(&self) -> String {
         let ports = lock(&self.ports);
@@ -144,19 +144,22 @@ impl Proxy {
         closed.map(|(port, why)| format!("port {port}: {why}")).collect::<Vec<_>>().join("; ")
     }
 
-    /// The last requests, a line each.
+    /// The access log of recent requests, one per line.
     #[must_use]
     pub fn log(&self) -> String {
         self.shared.journal.log()
     }
 
-    /// In the text of Prometheus.
+    /// The metrics in Prometheus text format.
     #[must_use]
     pub fn metrics(&self) -> String {
         let mut page = Exposition::default();
-        page.gauge("podium_gateway_connections", "Connections of clients that are open.");
+        page.gauge("podium_gateway_connections", "Open client connections.");
         page.count(&[], self.connections() as u64);
-        page.gauge("podium_gateway_listening", "Whether a port that is asked for could be had.");
+        page.gauge(
+            "podium_gateway_listening",
+            "Whether the gateway is listening on a configured port.",
+        );
         for (port, listening) in lock(&self.ports).iter() {
             page.count(&[("port", &port.to_string())], listening.is_ok().into());
         }
@@ -185,7 +188,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
-    // Connections inherit it.
+    // Accepted connections inherit this option.
     socket.set_tcp_nodelay(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;

@@ -1,4 +1,4 @@
-//! One request: made unambiguous, matched, changed as its rule says, sent on; and its answer.
+//! HTTP request handling in the gateway: normalization, route matching, filters and forwarding.
 
 mod filters;
 mod head;
@@ -22,18 +22,19 @@ use crate::lock;
 use crate::routing::{Action, below};
 use crate::table::{Backend, Filter, TlsMode};
 
-/// A mirror that takes longer is given up.
+/// The timeout of a mirrored request.
 const MIRROR_LIMIT: Duration = Duration::from_secs(10);
-/// In HTTP/2 a line costs its sender a byte, and us a hundred. HTTP/1.1 may have 100; here each cookie is a line.
+/// The header count limit. In HTTP/2 a header costs the sender one byte and the proxy a hundred. It exceeds HTTP/1.1's 100 because each
+/// cookie is a separate header.
 const HEADERS_MAX: usize = 256;
 
-/// A request that has found its rule.
+/// A request with its matching rule.
 struct MatchedRequest<'a> {
     client: &'a Client,
     action: &'a Action,
-    /// How much of the path a prefix has matched.
+    /// The length of the matched path prefix.
     prefix_bytes: usize,
-    /// The client's end, if it asks for a WebSocket.
+    /// The client side of a requested WebSocket upgrade.
     upgrade: Option<OnUpgrade>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) async fn answer(
 fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {
     let routing = client.shared.routing();
     let site = routing.site(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
-    // Nobody is served under another's certificate, and nothing in the clear that is meant for TLS.
+    // Never serve a host under another host's certificate, or a TLS host in plaintext.
     let fits = match (&client.server_name, &site.door) {
         (Some(name), TlsMode::Terminate(_)) => {
             name == host || routing.site(client.port, name).is_some_and(|it| it.door == site.door)
@@ -116,7 +117,7 @@ impl MatchedRequest<'_> {
                 let mut request = Request::from_parts(head, body);
                 for filter in all.into_iter().flatten() {
                     if let Filter::Mirror(mirror, some, of) = filter
-                        // Another even spread, so that it is not one target's requests that are copied.
+                        // Use a different sequence, so that mirroring is independent of backend selection.
                         && below(*of, drawn.wrapping_mul(4099)) < *some
                     {
                         Box::pin(self.mirror(mirror, &mut request)).await?;
@@ -129,7 +130,7 @@ impl MatchedRequest<'_> {
         Ok((response, lease))
     }
 
-    /// Sends a copy, if the request is small and there is room for one.
+    /// Mirrors the request if its body is small and the quota allows.
     async fn mirror(
         &mut self,
         to: &Backend,
@@ -180,7 +181,7 @@ impl MatchedRequest<'_> {
     }
 }
 
-/// An answer of the gateway's own; to a call of gRPC in its words.
+/// Builds the gateway's own error response, as a gRPC status for gRPC calls.
 fn refusal(status: StatusCode, is_grpc: bool) -> Response<Body> {
     let (mut response, reason) = (Response::new(Body::EMPTY), status.canonical_reason());
     let reason = reason.unwrap_or_default();

@@ -1,6 +1,6 @@
-//! A table, made ready for requests. What is dear to make is taken over from the one before: keys, expressions, connections.
+//! The compiled route table. Expensive parts are reused from the previous table: keys, regular expressions and connections.
 //!
-//! What cannot be made of a table fits no request; whoever wrote the table has checked it by the same functions.
+//! An entry that fails to compile matches no request. The table's producer validates entries with the same functions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use crate::table::{
 };
 use crate::{path, tls};
 
-/// See the module.
+/// A route table compiled for request matching.
 #[derive(Default)]
 pub(crate) struct Routing {
     pub(crate) ports: BTreeMap<u16, table::Port>,
     rules: Vec<table::Rule>,
     actions: Vec<Arc<Action>>,
-    /// By the names of backends.
+    /// Connection pools by backend name.
     pub(crate) pools: BTreeMap<String, Arc<Pool>>,
     expressions: HashMap<String, Regex>,
     keys: HashMap<Certificate, Arc<CertifiedKey>>,
     doors: BTreeMap<Vec<usize>, Arc<ServerConfig>>,
 }
 
-/// All that a request needs of the routing, which it so does not keep alive.
+/// The routing state that one request needs, so that the request does not keep the whole table alive.
 pub(crate) struct Action {
     pub(crate) route: Arc<str>,
     pub(crate) said: table::Action,
@@ -41,7 +41,7 @@ pub(crate) struct Action {
 }
 
 impl Routing {
-    /// What follows this one.
+    /// Compiles `table`, reusing parts of `self`.
     pub(crate) fn next(&self, table: Table, sessions: &Arc<dyn StoresServerSessions>) -> Self {
         let Table { ports, rules, actions, certificates } = table;
         let mut next = Self::default();
@@ -82,23 +82,23 @@ impl Routing {
         self.actions.iter().map(|action| &*action.route)
     }
 
-    /// The site of a host, which is in lower case.
+    /// Finds the virtual host for a lower-case host name.
     pub(crate) fn site(&self, port: u16, host: &str) -> Option<&VirtualHost> {
         let sites = &self.ports.get(&port)?.sites;
         covering(host).find_map(|host| sites.get(&*host))
     }
 
-    /// How TLS is ended with these certificates.
+    /// The TLS server config for this list of certificates.
     pub(crate) fn door(&self, shown: &[usize]) -> Option<Arc<ServerConfig>> {
         self.doors.get(shown).cloned()
     }
 
-    /// What is done with connections that are passed through.
+    /// The action for TLS passthrough connections.
     pub(crate) fn first(&self, site: &VirtualHost) -> Option<Arc<Action>> {
         self.actions.get(self.rules.get(*site.rules.first()?)?.action).cloned()
     }
 
-    /// What is done with a request, and how many bytes of its path a prefix has matched.
+    /// Finds a request's action and the length of the matched path prefix.
     pub(crate) fn find(
         &self,
         site: &VirtualHost,
@@ -125,7 +125,7 @@ impl Routing {
             }
             Condition::Method(method) => head.method.as_str() == method,
             Condition::Header(name, text) => {
-                // Lines of one name are one list (RFC 9110, 5.3).
+                // Repeated headers form one list (RFC 9110, 5.3).
                 let lines = head.headers.get_all(name.as_str()).into_iter();
                 let lines: Vec<&[u8]> = lines.map(http::HeaderValue::as_bytes).collect();
                 !lines.is_empty() && self.is(text, &lines.join(&b','))
@@ -150,12 +150,12 @@ impl Routing {
 }
 
 impl Action {
-    /// The next of numbers that are spread evenly over all there are, however few are drawn: steps of the golden ratio.
+    /// The next number of a golden-ratio sequence, which is evenly distributed even over few samples.
     pub(crate) fn draw(&self) -> u32 {
         self.turn.fetch_add(0x9E37_79B9, Ordering::Relaxed)
     }
 
-    /// The target that a drawn number stands for.
+    /// Selects a target by weight for a sequence number.
     pub(crate) fn target(&self, drawn: u32) -> Option<&Target> {
         let total = self.said.targets.iter().fold(0, |sum, it| it.weight.saturating_add(sum));
         let (point, mut behind) = (below(total, drawn), 0);
@@ -170,7 +170,7 @@ impl Action {
     }
 }
 
-/// A drawn number as one below a bound.
+/// Scales a sequence number to `0..bound`.
 pub(crate) fn below(bound: u32, drawn: u32) -> u32 {
     (u64::from(bound).saturating_mul(u64::from(drawn)) >> 32) as u32
 }

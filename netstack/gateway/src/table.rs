@@ -1,4 +1,4 @@
-//! All that the proxy is told, as data. Rules, actions and certificates are named by their places in their lists.
+//! The gateway's route table as plain data. Rules, actions and certificates are referenced by index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,193 +9,175 @@ use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
 use serde::{Deserialize, Serialize};
 
-/// Some hundred states: enough for what is written by hand, and a request is matched in a time that grows with it.
+/// The size limit of a compiled regular expression: a few hundred states. That suffices for handwritten patterns, and matching time grows
+/// with it.
 const EXPRESSION_BYTES_MAX: usize = 64 * 1024;
 
-/// See the module.
+/// The complete routing configuration of the gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
-    /// What is listened on.
+    /// The listeners by port.
     pub ports: BTreeMap<u16, Port>,
-    /// Of all sites.
     pub rules: Vec<Rule>,
-    /// Of all rules.
     pub actions: Vec<Action>,
-    /// Of all doors.
     pub certificates: Vec<Certificate>,
 }
 
-/// Where backends are, by their names. They change far more often than the table.
+/// Endpoint addresses by backend name. They change far more often than the table.
 pub type Endpoints = BTreeMap<String, Vec<SocketAddr>>;
 
-/// A port of the machine.
+/// A listener on a host port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// Whether connections begin with TLS.
+    /// True if the listener expects TLS.
     pub is_secure: bool,
-    /// By host: a name, `*.` and a name, or empty for all. Of those that cover a request's host only the narrowest counts.
+    /// Virtual hosts by exact name, `*.` wildcard, or empty string for the default. Only the most specific match is used.
     pub sites: BTreeMap<String, VirtualHost>,
 }
 
-/// What is served for a host.
+/// The TLS mode and rules for one host name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VirtualHost {
-    /// What becomes of TLS.
     pub door: TlsMode,
-    /// The first that fits a request is followed.
+    /// Rule indexes; the first match wins.
     pub rules: Vec<usize>,
 }
 
-/// What becomes of TLS.
+/// The TLS handling of a virtual host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TlsMode {
-    /// There is none.
     Plain,
-    /// It ends here, with the one of these certificates that suits the client.
+    /// Terminates TLS with whichever of these certificates suits the client.
     Terminate(Vec<usize>),
-    /// It goes to a target of the first rule, unread.
+    /// Passes TLS through to a target of the first rule.
     Pass,
 }
 
-/// Which requests an action is for.
+/// Match conditions and the action they select.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// All must hold.
+    /// All conditions must match.
     pub conditions: Vec<Condition>,
-    /// What is done then.
+    /// The index of the action.
     pub action: usize,
 }
 
-/// Something about a request.
+/// A match condition on a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// Its host has so many dots.
+    /// The host contains this many dots.
     Dots(usize),
-    /// Its path, in [normal form](crate::path).
+    /// Matches the [normalized](crate::path) path.
     Path(StringMatch),
-    /// Its path begins with these whole segments; no slash ends them.
+    /// Matches whole leading path segments. The prefix has no trailing slash.
     Prefix(String),
-    /// Its method.
     Method(String),
-    /// A header, by its name in lower case.
+    /// Matches a header, given its lower-case name.
     Header(String, StringMatch),
-    /// The first parameter of its query that has this name.
+    /// Matches the first query parameter with this name.
     Query(String, StringMatch),
 }
 
-/// What a text is to be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StringMatch {
-    /// This.
     Exact(String),
-    /// Anything of which an [`expression`] matches the whole.
+    /// A regular [`expression`] that must match the whole string.
     Like(String),
 }
 
-/// What is done with a request.
+/// The filters and backends applied to a matched request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Action {
-    /// Which object has asked for it, for the log and the metrics.
+    /// The name of the route object, for logs and metrics.
     pub route: String,
-    /// In this order.
+    /// Filters in order of application.
     pub filters: Vec<Filter>,
-    /// One of them gets it. Without any, the answer is 500.
+    /// Weighted backends. If empty, the response is 500.
     pub targets: Vec<Target>,
-    /// Until the end of the answer.
+    /// The time limit until the response is complete.
     pub timeout: Option<Duration>,
 }
 
-/// Who gets a share of the requests.
+/// A weighted backend of an action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
-    /// How large a share.
     pub weight: u32,
-    /// Without one, the answer is 500.
+    /// If `None`, the response is 500.
     pub backend: Option<Backend>,
-    /// Behind those of the action.
+    /// Filters applied after those of the action.
     pub filters: Vec<Filter>,
 }
 
 /// A port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
-    /// As in [`Endpoints`].
+    /// The key in [`Endpoints`].
     pub name: String,
-    /// Whether it speaks HTTP/2 from the first byte, and not HTTP/1.1.
+    /// Selects HTTP/2 with prior knowledge instead of HTTP/1.1.
     pub is_http2: bool,
 }
 
-/// Something that is done on the way.
+/// An HTTPRoute filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Filter {
-    /// To the headers of the request.
+    /// Modifies request headers.
     Request(Vec<HeaderEdit>),
-    /// To those of the answer.
+    /// Modifies response headers.
     Response(Vec<HeaderEdit>),
-    /// The backend is asked for another host, or path.
+    /// Rewrites the host or path.
     Rewrite(UrlRewrite),
-    /// The client is sent elsewhere.
     Redirect(Redirect),
-    /// Of so many requests in so many, another backend gets a copy. Its answer is dropped.
+    /// Mirrors a fraction (numerator, denominator) of requests to another backend and discards its responses.
     Mirror(Backend, u32, u32),
 }
 
-/// A change of the header of a name.
+/// A modification of a named header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeaderEdit {
-    /// This value and no other.
     Set(String, String),
-    /// This value too.
     Add(String, String),
-    /// None.
     Remove(String),
 }
 
-/// What differs from the request.
+/// Replacements for parts of the request URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UrlRewrite {
-    /// The host.
     pub host: Option<String>,
-    /// The path.
     pub path: Option<NewPath>,
 }
 
-/// Another path.
+/// A path replacement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewPath {
-    /// For all of it.
+    /// Replaces the full path.
     Whole(String),
-    /// For what [`Condition::Prefix`] has matched.
+    /// Replaces the part that [`Condition::Prefix`] matched.
     Prefix(String),
 }
 
-/// Where a client is sent.
+/// An HTTP redirect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redirect {
-    /// Of HTTP.
     pub status: u16,
-    /// Whether to `https`; as it came, if not said.
+    /// Selects `https` or `http`; `None` keeps the request's scheme.
     pub is_secure: Option<bool>,
-    /// If not said, the usual one of a scheme that is said, else the one that it came to.
+    /// Defaults to the standard port of an explicit scheme, otherwise to the listener's port.
     pub port: Option<u16>,
-    /// The rest.
+    /// The new host and path.
     pub place: UrlRewrite,
 }
 
 /// A chain of certificates and its key, in PEM.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The server's own first.
+    /// The leaf certificate comes first.
     pub chain: Vec<u8>,
-    /// Secret.
+    /// The private key.
     pub key: Vec<u8>,
 }
 
 impl Certificate {
-    /// Whether clients can be shown it.
-    ///
-    /// # Errors
-    /// Why not, for people.
+    /// Checks that the chain and key are usable. The error is a message for users.
     pub fn check(&self) -> Result<(), String> {
         crate::tls::certified(self).map(drop)
     }
@@ -207,7 +189,7 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// The hosts that cover a host, or all that a wildcard stands for: itself, wildcards from the narrowest on, and the empty one.
+/// The patterns that match a host or wildcard, most specific first: itself, enclosing wildcards, and the empty default.
 pub fn covering(host: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
     let name = host.strip_prefix("*.").unwrap_or(host);
     let wildcards = name.match_indices('.').map(|(dot, _)| format!("*{}", &name[dot..]).into());
@@ -215,7 +197,7 @@ pub fn covering(host: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
     std::iter::once(host.into()).chain(wildcards).chain(all)
 }
 
-/// Whether the header of this name, in lower case, is about one connection. It is neither passed on nor for a filter to set.
+/// Returns whether this lower-case header name is hop-by-hop. Such headers are not forwarded, and filters may not set them.
 #[must_use]
 pub fn names_a_hop(name: &str) -> bool {
     matches!(
@@ -232,19 +214,16 @@ pub fn names_a_hop(name: &str) -> bool {
     )
 }
 
-/// What matches the whole of texts, in a time that is linear in their length.
-///
-/// # Errors
-/// It is no regular expression, or too large a one; for people.
+/// Compiles an anchored, linear-time regular expression. An invalid or oversized pattern yields a message for users.
 pub fn expression(pattern: &str) -> Result<Regex, String> {
     let config = Regex::config().nfa_size_limit(Some(EXPRESSION_BYTES_MAX));
     let config = config.hybrid(false).dfa(false).onepass(false).backtrack(false);
-    // Else matching takes memory for each group in each state: megabytes.
+    // Capture groups would need memory in every state, adding up to megabytes.
     let config = config.which_captures(WhichCaptures::Implicit);
     let built = Regex::builder().configure(config).build(&format!("^(?:{pattern})$"));
     built.map_err(|error| match error.size_limit() {
-        Some(_) => format!("{pattern:?} is too large a regular expression"),
-        None => format!("{pattern:?} is no regular expression"),
+        Some(_) => format!("regular expression {pattern:?} is too large"),
+        None => format!("{pattern:?} is not a valid regular expression"),
     })
 }
 
@@ -253,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_covered_from_the_narrowest_on() {
+    fn host_patterns_are_ordered_most_specific_first() {
         let all = |host| covering(host).collect::<Vec<_>>();
         assert_eq!(all("a.b.org"), ["a.b.org", "*.b.org", "*.org", ""]);
         assert_eq!(all("*.b.org"), ["*.b.org", "*.org", ""]);
@@ -261,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_matches_the_whole_and_has_a_size() {
+    fn regex_is_anchored_and_size_limited() {
         let either = expression("/a|/b[0-9]+").expect("an expression");
         assert!(either.is_match("/b12") && !either.is_match("/a/b1"));
         assert!(expression("(a{1000}){1000}").is_err_and(|why| why.contains("too large")));

@@ -1,4 +1,4 @@
-//! Which name a client asks for, and which certificate it is shown.
+//! TLS ClientHello parsing and certificate selection by SNI.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::table::Certificate;
 
-/// A hello with keys against quantum computers has 2 KiB.
+/// The ClientHello size limit. One with post-quantum key shares has 2 KiB.
 const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, String> {
@@ -31,7 +31,7 @@ pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, Strin
     })
 }
 
-/// For a door with these certificates.
+/// Builds a TLS server config with these certificates.
 pub(crate) fn config(
     keys: Vec<Arc<CertifiedKey>>,
     sessions: &Arc<dyn StoresServerSessions>,
@@ -44,7 +44,7 @@ pub(crate) fn config(
     Some(Arc::new(config))
 }
 
-/// The first certificate that the client can check and that has the name; else the first.
+/// Selects the first certificate that matches the name and that the client can verify, otherwise the first one.
 #[derive(Debug)]
 struct CertificateResolver(Vec<Arc<CertifiedKey>>);
 
@@ -61,7 +61,7 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-/// Reads a client's hello; gives it, and all that was read.
+/// Reads the ClientHello and returns it with all bytes read.
 pub(crate) async fn hello(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<(Accepted, Vec<u8>)> {

@@ -1,4 +1,4 @@
-//! The process, with its privileges given up for real. This program is started again to be it.
+//! Test of the gateway process with real privilege dropping. The test binary re-executes itself as the gateway.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, TcpStream};
@@ -12,7 +12,7 @@ use podium_gateway::table::{Endpoints, Port, Table};
 const SOCKET: &str = "PODIUM_GATEWAY_SOCKET";
 const NAME: &str = "the_process_outlives_who_has_told_it_and_ends_without_a_table";
 const USER: u32 = 65_480;
-/// Below those that anybody may have, and assigned to nothing.
+/// An unassigned privileged port.
 const PORT: u16 = 1003;
 
 #[test]

@@ -1,16 +1,16 @@
-//! Who may take how much of a server: connections and memory, fairly shared.
+//! Fair limits on a server's connections and memory.
 //!
 //! ```text
-//!  a connection ──► Strangers: by address; one more displaces the oldest of whoever has the most
-//!                      │ proves who it is
-//!                      ▼
-//!                   Shares: by name; one more than allowed is refused
+//!  connection ──► UnauthenticatedPool: per address; a new one evicts the oldest of the address with the most
+//!                    │ authenticates
+//!                    ▼
+//!                 Quota: per identity; anything above the limit is rejected
 //! ```
 //!
-//! Strangers cannot be told from members before they have spoken, so they are never refused: a member that comes always gets its
-//! chance to prove itself, however many hold on to theirs. Who is known is refused instead, as its older connections carry work.
+//! New connections are never rejected, because a legitimate client is indistinguishable from an attacker until it authenticates.
+//! Authenticated clients are rejected at their limit instead, because their older connections carry work.
 //!
-//! No clock, no sockets, no runtime: servers ask, and close what they are told to. How much is allowed is each server's to say.
+//! The crate has no clock or I/O. Each server sets its own limits and closes evicted connections.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -22,16 +22,16 @@ use std::net::{IpAddr, Ipv6Addr};
 pub use quota::{Quota, QuotaPermit};
 pub use unauthenticated::{ConnectionSlot, UnauthenticatedPool};
 
-/// How much there is to take.
+/// The total and per-client limits of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaLimits {
-    /// By all together.
+    /// The total limit.
     pub all: usize,
-    /// By each of them.
+    /// The limit per client.
     pub each: usize,
 }
 
-/// The address by which a client counts: a host can take any address of its IPv6 network (RFC 4291, 2.5.4), so that is one.
+/// The address under which a client is counted. An IPv6 /64 counts as one, because a host can use any address in it (RFC 4291, 2.5.4).
 #[must_use]
 pub fn source(address: IpAddr) -> IpAddr {
     const HOST: u128 = (1 << 64) - 1;

@@ -1,4 +1,4 @@
-//! A quantity that many take from: bounded for all together, and for each of them.
+//! A shared resource quota with a total and a per-client limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::QuotaLimits;
 
-/// See the module. Cheap to clone; clones take from the same.
+/// A resource quota. Clones share the same usage counters.
 #[derive(Debug)]
 pub struct Quota<Who: Ord> {
     bounds: QuotaLimits,
@@ -19,7 +19,7 @@ struct QuotaUsage<Who> {
     each: BTreeMap<Who, usize>,
 }
 
-/// What somebody has taken; given back when dropped.
+/// A client's reserved amount, released on drop.
 #[derive(Debug)]
 pub struct QuotaPermit<Who: Ord + Clone> {
     shares: Quota<Who>,
@@ -34,21 +34,20 @@ impl<Who: Ord> Clone for Quota<Who> {
 }
 
 impl<Who: Ord + Clone> Quota<Who> {
-    /// All of it is there.
     #[must_use]
     pub fn new(bounds: QuotaLimits) -> Self {
         let taken = QuotaUsage { all: 0, each: BTreeMap::new() };
         Self { bounds, taken: Arc::new(Mutex::new(taken)) }
     }
 
-    /// Takes so much; `None` if that is more than there is, or than this one may have.
+    /// Reserves `amount`. Returns `None` if that would exceed either limit.
     #[must_use]
     pub fn take(&self, who: Who, amount: usize) -> Option<QuotaPermit<Who>> {
         let share = QuotaPermit { shares: self.clone(), who, amount: AtomicUsize::new(0) };
         share.grow(amount).then_some(share)
     }
 
-    /// How much is taken, by all.
+    /// The total reserved amount.
     #[must_use]
     pub fn taken(&self) -> usize {
         self.lock().all
@@ -60,7 +59,7 @@ impl<Who: Ord + Clone> Quota<Who> {
 }
 
 impl<Who: Ord + Clone> QuotaPermit<Who> {
-    /// Takes more; `false` if it may not, and then it has what it had.
+    /// Enlarges the reservation. Returns `false` and leaves it unchanged if a limit would be exceeded.
     #[must_use]
     pub fn grow(&self, more: usize) -> bool {
         let QuotaLimits { all, each } = self.shares.bounds;
@@ -75,18 +74,18 @@ impl<Who: Ord + Clone> QuotaPermit<Who> {
         true
     }
 
-    /// Whose it is.
+    /// The permit's owner.
     pub fn who(&self) -> &Who {
         &self.who
     }
 
-    /// Takes more for the same one, to be given back by itself.
+    /// Acquires a separate permit for the same owner.
     #[must_use]
     pub fn beside(&self, amount: usize) -> Option<Self> {
         self.shares.take(self.who.clone(), amount)
     }
 
-    /// All that this has, to be given back by itself; this has nothing then.
+    /// Moves the whole reservation to a new permit, leaving this one empty.
     #[must_use]
     pub fn hand_over(&self) -> Self {
         let amount = AtomicUsize::new(self.amount.swap(0, Ordering::Relaxed));
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_leaves_room_for_others_and_gives_back() {
+    fn per_client_limit_is_enforced_and_released_on_drop() {
         let shares = Quota::new(QuotaLimits { all: 10, each: 6 });
         let first = shares.take("a", 4).expect("there is room");
         assert!(!first.grow(3) && first.grow(2));
@@ -131,7 +130,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_more_is_taken_than_there_is(steps in prop::collection::vec((0u8..4, 0usize..40, any::<bool>()), 0..60)) {
+        fn usage_never_exceeds_the_limits(steps in prop::collection::vec((0u8..4, 0usize..40, any::<bool>()), 0..60)) {
             let shares = Quota::new(QuotaLimits { all: 100, each: 50 });
             let mut held: Vec<QuotaPermit<u8>> = Vec::new();
             for (who, amount, gives_back) in steps {

@@ -1,7 +1,7 @@
-//! Connections of those who have proven nothing yet.
+//! The bounded pool of unauthenticated connections.
 //!
-//! There is always room for one more: the oldest connection of the address that has the most makes it. So whoever holds many
-//! competes with itself, and one that proves itself within the time in which others open a few dozen connections gets in.
+//! A new connection is always admitted, evicting the oldest one of the address that has the most. A flooding client thus evicts itself, and
+//! any client that authenticates before a few dozen more connections arrive gets through.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,19 +9,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::{QuotaLimits, source};
 
-/// See the module. A connection is closed by dropping its `Closer`. Cheap to clone.
+/// A pool that evicts a connection by dropping its `Closer`. Clones share state.
 #[derive(Debug)]
 pub struct UnauthenticatedPool<Closer>(Arc<Mutex<Table<Closer>>>);
 
 #[derive(Debug)]
 struct Table<Closer> {
     bounds: QuotaLimits,
-    /// Counts those that have come: a smaller number is an older connection.
+    /// The next sequence number; smaller numbers are older connections.
     next: u64,
     places: BTreeMap<IpAddr, BTreeMap<u64, Closer>>,
 }
 
-/// The place of a connection; free when dropped.
+/// A connection's slot in the pool, released on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot<Closer> {
     strangers: UnauthenticatedPool<Closer>,
@@ -36,13 +36,12 @@ impl<Closer> Clone for UnauthenticatedPool<Closer> {
 }
 
 impl<Closer> UnauthenticatedPool<Closer> {
-    /// Nobody is there.
     #[must_use]
     pub fn new(bounds: QuotaLimits) -> Self {
         Self(Arc::new(Mutex::new(Table { bounds, next: 0, places: BTreeMap::new() })))
     }
 
-    /// Lets a connection in, and closes another if that is one too many.
+    /// Admits a connection, evicting another if a limit is exceeded.
     #[must_use]
     pub fn enter(&self, address: IpAddr, closer: Closer) -> ConnectionSlot<Closer> {
         let source = source(address);
@@ -52,18 +51,17 @@ impl<Closer> UnauthenticatedPool<Closer> {
         table.places.entry(source).or_default().insert(number, closer);
         let displaced = table.make_room(source);
         drop(table);
-        // Whatever closing does, it does not hold up the others.
+        // Close outside the lock, so that it cannot block other connections.
         drop(displaced);
         ConnectionSlot { strangers: self.clone(), source, number }
     }
 
-    /// Closes the connection that would make room for the next; `false` if there is none.
+    /// Evicts the next candidate. Returns `false` if the pool is empty.
     pub fn close_one(&self) -> bool {
         let closed = self.lock().remove_oldest_of_fullest();
         closed.is_some()
     }
 
-    /// How many there are.
     #[must_use]
     pub fn count(&self) -> usize {
         self.lock().count()
@@ -112,8 +110,8 @@ impl<Closer> Table<Closer> {
 }
 
 impl<Closer> ConnectionSlot<Closer> {
-    /// Leaves the strangers: whoever is there has proven something. The connection stays open while the closer is kept; `None` if it
-    /// is closed already.
+    /// Removes an authenticated connection from the pool. It stays open while the returned closer is held. Returns `None` if it was already
+    /// evicted.
     #[must_use]
     pub fn leave(self) -> Option<Closer> {
         self.strangers.lock().remove(self.source, self.number)
@@ -149,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_holds_the_most_makes_room() {
+    fn address_with_most_connections_is_evicted_first() {
         let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 48 });
         let greedy: Vec<_> = (0..200).map(|_| connect(&strangers, [10, 0, 0, 1])).collect();
         assert_eq!(open(&greedy), 48, "one address leaves room");
@@ -159,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_stays_while_as_many_more_come_as_there_are_places() {
+    fn new_connection_survives_until_the_pool_turns_over() {
         let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 16 });
         let from = |number: u16| [10, 0, (number >> 8) as u8, number as u8];
         let mut crowd: Vec<_> = (1..300).map(|number| connect(&strangers, from(number))).collect();
@@ -172,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn when_descriptors_run_out_the_oldest_goes() {
+    fn close_one_evicts_the_oldest_connection() {
         let strangers = UnauthenticatedPool::new(QuotaLimits { all: 8, each: 8 });
         assert!(!strangers.close_one());
         let both = [connect(&strangers, [10, 0, 0, 1]), connect(&strangers, [10, 0, 0, 2])];
@@ -181,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_a_whole_network_counts_once() {
+    fn ipv6_subnet_counts_as_one_client() {
         let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 4 });
         let address = |host: u16| IpAddr::from([0x2001, 0xdb8, 0, 1, 0, 0, 0, host]);
         let all: Vec<_> = (0..50).map(|host| connect(&strangers, address(host))).collect();

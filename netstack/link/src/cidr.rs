@@ -1,7 +1,5 @@
-//! An address with the length of its network prefix, as `10.0.2.15/24`.
-//!
-//! The host bits are kept: an interface address and a network are written alike, and [`Cidr::network`] tells them
-//! apart. RFC 4632 (IPv4) and RFC 4291 section 2.3 (IPv6).
+//! CIDR notation, such as `10.0.2.15/24` (RFC 4632; RFC 4291, section 2.3). Host bits are preserved, so the type holds both interface
+//! addresses and networks; [`Cidr::network`] clears them.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An address and the number of leading bits that name its network.
+/// An IP address with a prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cidr {
     /// The address, host bits included.
@@ -18,22 +16,19 @@ pub struct Cidr {
     pub prefix_length: u8,
 }
 
-/// Why a text is not an address with a prefix length.
+/// A failure to parse CIDR notation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CidrError {
-    /// No `/` in the text.
     #[error("{0:?} has no prefix length: write it as 10.0.2.15/24")]
     NoPrefix(String),
-    /// The part before the `/` is no address.
     #[error("{0:?} is not an IP address")]
     Address(String),
-    /// The part after the `/` is no number that fits the family.
     #[error("{0:?} is not a prefix length from 0 to {1}")]
     Prefix(String, u8),
 }
 
 impl Cidr {
-    /// Joins the two parts; a prefix longer than the family allows is cut to the family's length.
+    /// Creates a CIDR, clamping the prefix length to the IP family's maximum.
     pub fn new(address: IpAddr, prefix_length: u8) -> Self {
         let longest = if address.is_ipv4() { 32 } else { 128 };
         Self { address, prefix_length: prefix_length.min(longest) }
@@ -70,8 +65,8 @@ impl Cidr {
         self.contains(other.network().address) || other.contains(self.network().address)
     }
 
-    /// What an IPv4 address or network is called in this IPv6 network: its 32 bits are the last ones, as in RFC 6052. Nothing if
-    /// the families are others, or there is no room for them.
+    /// Embeds an IPv4 address or network in the last 32 bits of this IPv6 network, as in RFC 6052. Returns `None` if the families are wrong
+    /// or fewer than 32 host bits are free.
     pub fn twin(self, of: Self) -> Option<Self> {
         match (self.network().address, of.address) {
             (IpAddr::V6(network), IpAddr::V4(address)) if self.prefix_length <= 96 => {
@@ -131,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_twin_ends_with_the_bits_of_ipv4() {
+    fn ipv4_is_embedded_in_the_last_32_bits() {
         let twin = |range: &str, of: &str| cidr(range).twin(cidr(of));
         assert_eq!(twin("fd00:1::/64", "10.244.1.0/24"), Some(cidr("fd00:1::af4:100/120")));
         assert_eq!(twin("fd00:1::/96", "10.244.1.5/32"), Some(cidr("fd00:1::af4:105/128")));
@@ -140,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_texts_say_what_is_wrong() {
+    fn parse_errors_identify_the_invalid_part() {
         assert_eq!("10.0.2.15".parse::<Cidr>(), Err(CidrError::NoPrefix("10.0.2.15".into())));
         assert_eq!("10.0.2/24".parse::<Cidr>(), Err(CidrError::Address("10.0.2".into())));
         assert_eq!("10.0.2.0/33".parse::<Cidr>(), Err(CidrError::Prefix("33".into(), 32)));

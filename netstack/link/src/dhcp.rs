@@ -1,5 +1,5 @@
-//! A DHCPv4 client (RFC 2131, options of RFC 2132) as a pure machine: [`Client::step`] takes an event and the time,
-//! and says what to do. Sockets and clocks are the caller's; the frames themselves are in [`message`].
+//! I/O-free DHCPv4 client (RFC 2131, options of RFC 2132). [`Client::step`] takes an event and the time, and returns actions. [`message`]
+//! encodes the frames.
 //!
 //! ```text
 //!            link up                 offer                  ack
@@ -11,10 +11,9 @@
 //!                                                                  Rebinding ────┘
 //! ```
 //!
-//! Invariants: an address is configured only by an acknowledgement of our own transaction from the chosen server; when
-//! rebinding, another server may only confirm the address that we have. It is taken away when its lease expires, or when
-//! the server that granted it refuses it. Nothing is sent while the link is down. A link that goes down and comes up asks
-//! afresh, because it may be another network.
+//! Invariants: only an ACK for our transaction from the selected server configures an address; while rebinding, another server may only
+//! confirm the current address. The address is removed when the lease expires or its server sends a NAK. Nothing is sent while the link is
+//! down, and discovery restarts when it comes up, because the network may have changed.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -29,23 +28,23 @@ mod tests;
 
 use message::{Incoming, Kind, Outgoing};
 
-/// The first answer should take milliseconds; a lost packet costs this much.
+/// The first retransmission delay. A reply normally takes milliseconds.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
-/// RFC 2131 section 4.1 ends its back-off here.
+/// The maximum back-off (RFC 2131, section 4.1).
 const LONGEST_RETRY: Duration = Duration::from_secs(64);
-/// A server that offered and then is silent is asked this often before we look for another.
+/// The number of unanswered DHCPREQUESTs before discovery restarts.
 const REQUEST_ATTEMPTS: u32 = 4;
 /// RFC 2131 section 4.4.5: renewals are repeated no more often than this.
 const RENEW_RETRY: Duration = Duration::from_secs(60);
-/// A lease shorter than this would keep us asking all the time; it is treated as this long.
+/// Shorter leases are extended to this duration, to avoid constant renewals.
 const SHORTEST_LEASE: Duration = Duration::from_secs(30);
 
-/// What a server granted.
+/// A DHCP lease with its options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Our address with the network's prefix.
     pub address: Cidr,
-    /// Where packets go: the server's own routes, or else everything through its first router (RFC 3442).
+    /// The classless static routes, or else a default route through the first router (RFC 3442).
     pub routes: Vec<StaticRoute>,
     /// DNS servers, best first.
     pub nameservers: Vec<Ipv4Addr>,
@@ -55,19 +54,18 @@ pub struct Lease {
     pub hostname: Option<String>,
     /// Time servers.
     pub time_servers: Vec<Ipv4Addr>,
-    /// The network's largest packet.
     pub mtu: Option<u16>,
-    /// Who granted it.
+    /// The server that granted the lease.
     pub server: Ipv4Addr,
-    /// How long it is valid from the acknowledgement on.
+    /// The lease time, measured from the ACK.
     pub valid_for: Duration,
-    /// When to ask the server for more time.
+    /// The renewal time (T1).
     pub renew_after: Duration,
-    /// When to ask any server for more time.
+    /// The rebinding time (T2).
     pub rebind_after: Duration,
 }
 
-/// What happened.
+/// An input to the DHCP client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The link has a carrier.
@@ -76,29 +74,28 @@ pub enum Event {
     LinkDown,
     /// A DHCP message arrived.
     Received(Box<Incoming>),
-    /// The time that [`Client::next_wake`] named has come, or something else woke the caller.
+    /// The time from [`Client::next_wake`] was reached. Spurious ticks are allowed.
     Tick,
 }
 
 impl Event {
-    /// That a message arrived.
     pub fn received(message: Incoming) -> Self {
         Self::Received(Box::new(message))
     }
 }
 
-/// What to do.
+/// An effect that the DHCP client requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send this message.
     Send(Outgoing),
     /// Configure this lease on the link and announce the address; it may be the one that is configured already.
     Configure(Lease),
-    /// Take the address of this lease away.
+    /// Remove the address of this lease.
     Release(Lease),
 }
 
-/// The client of one link.
+/// The DHCP client of one interface.
 #[derive(Clone, Debug)]
 pub struct Client {
     random: u64,
@@ -115,7 +112,7 @@ enum State {
     Rebinding { held: ActiveLease, exchange: Exchange },
 }
 
-/// One question, repeated until it is answered.
+/// A DHCP transaction and its retransmission state.
 #[derive(Clone, Copy, Debug)]
 struct Exchange {
     transaction: u32,
@@ -147,7 +144,7 @@ impl Client {
         }
     }
 
-    /// Whether a message is awaited, so that the caller must listen.
+    /// Returns whether the client awaits a reply, so that the caller must listen.
     pub fn is_listening(&self) -> bool {
         match self.state {
             State::Stopped | State::Bound { .. } => false,
@@ -158,7 +155,7 @@ impl Client {
         }
     }
 
-    /// What the client does, for people.
+    /// A readable description of the client's state.
     pub fn describe(&self) -> String {
         match &self.state {
             State::Stopped => "waiting for the link".to_owned(),
@@ -177,12 +174,12 @@ impl Client {
                 format!("renewing the lease from {}", held.lease.server)
             }
             State::Rebinding { held, .. } => {
-                format!("{} is silent; asking any DHCP server", held.lease.server)
+                format!("{} is not responding; rebinding with any DHCP server", held.lease.server)
             }
         }
     }
 
-    /// When to call [`Client::step`] with [`Event::Tick`]; on the same clock as `now`. Never, if nothing is due.
+    /// The time of the next [`Event::Tick`] for [`Client::step`], on the clock of `now`; `None` if nothing is due.
     pub fn next_wake(&self) -> Option<Duration> {
         match &self.state {
             State::Stopped => None,
@@ -199,7 +196,7 @@ impl Client {
         }
     }
 
-    /// Takes one event at the time `now` (any clock that only goes forward).
+    /// Processes one event at the monotonic time `now`.
     pub fn step(&mut self, now: Duration, event: Event, out: &mut Vec<Action>) {
         match event {
             Event::LinkUp => {
@@ -255,7 +252,7 @@ impl Client {
                 out.push(Action::Release(held.lease.clone()));
                 self.select(now, out);
             }
-            // Late, foreign, or meant for a state that we have left.
+            // Ignore late replies and those for another transaction or state.
             (_, Incoming::Offer { .. } | Incoming::Ack { .. } | Incoming::Nak { .. }) => {}
         }
     }
@@ -338,12 +335,12 @@ impl Client {
         }
     }
 
-    /// Up to a second, so that machines that started together do not stay together.
+    /// Up to one second of jitter, to desynchronize machines that booted together.
     fn jitter(&mut self) -> Duration {
         Duration::from_millis(self.next_random() % 1000)
     }
 
-    /// splitmix64: only to be different, not to be secret.
+    /// SplitMix64; not cryptographically secure.
     fn next_random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -353,7 +350,7 @@ impl Client {
 }
 
 impl Exchange {
-    /// Whether to ask again now; if so, when next: after 1, 2, 4 … 64 seconds, plus jitter from the second time on.
+    /// Returns whether a retransmission is due and schedules the next: after 1, 2, 4 … 64 seconds, with jitter from the second on.
     fn repeat(&mut self, now: Duration, jitter: Duration) -> bool {
         if now < self.next {
             return false;
@@ -389,8 +386,7 @@ impl ActiveLease {
     }
 }
 
-/// Times in an order that makes sense: renew before rebind before the end. What the server leaves out or gets wrong is as
-/// RFC 2131 section 4.4.5 has it: half of the lease, and seven eighths.
+/// Ensures T1 < T2 < lease time. Missing or invalid values default to 1/2 and 7/8 of the lease (RFC 2131, section 4.4.5).
 fn sane(mut lease: Lease) -> Lease {
     lease.valid_for = lease.valid_for.max(SHORTEST_LEASE);
     if lease.rebind_after.is_zero() || lease.rebind_after >= lease.valid_for {

@@ -1,14 +1,14 @@
-//! Links, addresses, routes and DHCP, synchronously.
+//! Synchronous host networking, covering the roles of iproute2 and of DHCP and SNTP clients.
 //!
-//! - [`netlink`]: a blocking rtnetlink client for what a small OS needs: links, addresses, routes.
-//! - [`dhcp`]: a DHCPv4 client whose decisions are pure: messages and time in, messages and configuration out.
-//! - [`routes`]: the kernel's routes for what a network says, also for a router outside of the own network.
-//! - [`packet`]: whole Ethernet frames on a link that has no address yet.
-//! - [`pxe`] and [`tftp`]: what a server says to firmware that boots over the network.
-//! - [`sntp`]: asking time servers, and judging their answers.
+//! - [`netlink`]: a blocking rtnetlink client for links, addresses and routes.
+//! - [`dhcp`]: an I/O-free DHCPv4 client.
+//! - [`routes`]: kernel routes for static or DHCP routes, including gateways outside the subnet.
+//! - [`packet`]: raw Ethernet frames on an interface without an address.
+//! - [`pxe`] and [`tftp`]: the server side of network boot.
+//! - [`sntp`]: time server queries and source selection.
 //!
-//! No thread and no asynchronous runtime: PID 1's network child drives all of it from one loop. The pods' data path
-//! (bridges, overlays, nftables) is elsewhere; the client may be used there too, inside any namespace.
+//! The crate uses no threads or async runtime: PID 1's network child drives it from one loop. The pod dataplane is a separate crate, which
+//! uses the netlink client in any namespace.
 
 mod cidr;
 pub mod dhcp;

@@ -1,9 +1,8 @@
-//! A blocking rtnetlink client (rtnetlink(7)): one request, one answer, errors with what was being done.
+//! Blocking rtnetlink client (rtnetlink(7)), the counterpart of `ip link`, `ip address` and `ip route`.
 //!
-//! A socket belongs to the network namespace it was opened in, so a client opened inside a pod's namespace keeps
-//! speaking about that namespace. Changes are idempotent: adding what is there and removing what is not are no errors.
-//! What only networks of several nodes need (tunnels, static neighbours) is in `netlink/overlay.rs`, bonds and VLANs in
-//! `netlink/bonds_vlans.rs`, addresses that routers advertise in `netlink/slaac.rs`.
+//! A client stays bound to the network namespace in which it was opened. Additions and removals are idempotent. Tunnels and static
+//! neighbours are in `netlink/overlay.rs`, bonds and VLANs in `netlink/bonds_vlans.rs`, and autoconfigured IPv6 addresses in
+//! `netlink/slaac.rs`.
 
 use std::io;
 use std::net::IpAddr;
@@ -50,70 +49,59 @@ const ESRCH: i32 = 3;
 const EADDRNOTAVAIL: i32 = 99;
 /// rtnetlink's multicast group for changes of links (RTNLGRP_LINK).
 const GROUP_LINK: u32 = 1;
-/// What the kernel gives an IPv6 route that has no metric (`IP6_RT_PRIO_USER`).
+/// The kernel's default metric for IPv6 routes (`IP6_RT_PRIO_USER`).
 const USUAL_IPV6_METRIC: u32 = 1024;
 
-/// Why the kernel did not do what was asked.
+/// A failed rtnetlink request, with the operation that was attempted.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// The socket failed.
-    #[error("talking to the kernel while {doing}")]
+    #[error("netlink socket failed while {doing}")]
     Socket {
-        /// What was being done.
         doing: String,
-        /// Why it failed.
         #[source]
         source: io::Error,
     },
-    /// The kernel refused.
+    /// The kernel rejected the request.
     #[error("{doing}")]
     Refused {
-        /// What was being done.
         doing: String,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// The answer made no sense.
-    #[error("the kernel's answer while {0} could not be read")]
+    #[error("invalid netlink reply while {0}")]
     Answer(String),
 }
 
-/// One link.
+/// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The kernel's number for it.
     pub index: u32,
-    /// As `eth0`.
     pub name: String,
-    /// The hardware address, if it has one of six bytes.
+    /// The MAC address, if the interface has a 6-byte one.
     pub mac: Option<[u8; 6]>,
-    /// In bytes.
     pub mtu: u32,
-    /// Whether it is switched on.
+    /// The administrative state.
     pub up: bool,
-    /// Whether the other end answers.
     pub carrier: bool,
-    /// Whether it is Ethernet (also virtual).
+    /// True for physical and virtual Ethernet.
     pub ethernet: bool,
-    /// The kind of a virtual link, as `bridge`; none for hardware.
+    /// The kind of a virtual interface, such as `bridge`; `None` for hardware.
     pub kind: Option<String>,
 }
 
 /// A route of the main table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The network that is reached; prefix length 0 is the default route.
+    /// Prefix length 0 is the default route.
     pub destination: Cidr,
-    /// The router, if it is not directly attached.
+    /// The next hop; `None` for a directly connected network.
     pub gateway: Option<IpAddr>,
     /// The link's index.
     pub link: u32,
-    /// The address to send from.
     pub preferred_source: Option<IpAddr>,
-    /// Lower wins; 0 is the family's usual one.
+    /// Lower wins; 0 selects the IP family's default.
     pub metric: u32,
-    /// The router is at the link's other end although no address of the link says so.
+    /// Treats the gateway as directly reachable even if it is outside the interface's subnets.
     pub onlink: bool,
 }
 
@@ -126,9 +114,6 @@ pub struct Netlink {
 
 impl Netlink {
     /// Opens a connection in the calling thread's network namespace.
-    ///
-    /// # Errors
-    /// [`NetlinkError::Socket`].
     pub fn open() -> Result<Self, NetlinkError> {
         let doing = |source| NetlinkError::Socket {
             doing: "opening an rtnetlink socket".to_owned(),
@@ -140,28 +125,19 @@ impl Netlink {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// All links, by index.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists all interfaces in index order.
     pub fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
         let answers = self.call(request, NLM_F_DUMP, "listing the links")?;
         Ok(answers.into_iter().filter_map(|answer| link(&answer)).collect())
     }
 
-    /// The link of that name, if there is one.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Finds an interface by name.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
         Ok(self.links()?.into_iter().find(|link| link.name == name))
     }
 
-    /// Switches a link on or off.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Sets an interface up or down.
     pub fn set_up(&mut self, index: u32, up: bool) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -171,22 +147,15 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
-    /// Has a link that has just got its carrier begin to send. The kernel leaves that to a thread of its own, and drops what is sent
-    /// meanwhile; since Linux 6.8 it does it at once for one link that it is asked about.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Makes an interface that has just gained carrier ready to send. The kernel normally does this asynchronously and drops packets
+    /// meanwhile; since Linux 6.8, querying the interface does it immediately.
     pub fn notice_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        let doing = format!("asking about link {index}");
+        let doing = format!("querying link {index}");
         self.call(RouteNetlinkMessage::GetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
-    /// Sets the largest packet of a link.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
     pub fn set_mtu(&mut self, index: u32, mtu: u32) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -195,16 +164,12 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
-    /// Makes a dummy link; one of that name that exists already is kept. On a kernel without the driver, a bridge without ports takes
-    /// its place.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates a dummy interface unless the name exists. Falls back to an empty bridge if the kernel lacks the driver.
     pub fn add_dummy(&mut self, name: &str) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.to_owned()));
         message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Dummy)]));
-        let doing = format!("making the dummy link {name}");
+        let doing = format!("creating the dummy link {name}");
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         match self.call_unless(RouteNetlinkMessage::NewLink(message), flags, &doing, &[EEXIST]) {
             Err(NetlinkError::Refused { source, .. })
@@ -216,11 +181,7 @@ impl Netlink {
         }
     }
 
-    /// Makes a pair of links, `name` here and `peer_name` in another namespace, both with that MTU; if there is a link `name`
-    /// already, it is kept.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates a veth pair with `peer_name` in another namespace, unless `name` exists. Both ends get the MTU.
     pub fn add_veth(
         &mut self,
         name: &str,
@@ -241,15 +202,12 @@ impl Netlink {
             LinkInfo::Kind(InfoKind::Veth),
             LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
         ]));
-        let doing = format!("making the link pair {name}");
+        let doing = format!("creating the veth pair {name}");
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         self.call_unless(RouteNetlinkMessage::NewLink(message), flags, &doing, &[EEXIST])
     }
 
-    /// Removes a link, which may be gone already: one end of a pair goes with the namespace of the other.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Deletes an interface if it exists. A veth disappears with its peer's namespace.
     pub fn delete_link(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -257,20 +215,14 @@ impl Netlink {
         self.call_unless(RouteNetlinkMessage::DelLink(message), NLM_F_ACK, &doing, &[ENODEV])
     }
 
-    /// The addresses of a link.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists the addresses of an interface.
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Cidr>, NetlinkError> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let answers = self.call(request, NLM_F_DUMP, "listing the addresses")?;
         Ok(answers.into_iter().filter_map(|answer| address(&answer, index)).collect())
     }
 
-    /// Gives a link an address, which can be used at once: the link is not asked whether somebody else has it.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Adds an address without duplicate address detection, so that it is usable immediately.
     pub fn add_address(&mut self, index: u32, address: Cidr) -> Result<(), NetlinkError> {
         let message = address_message(index, address);
         let doing = format!("adding {address} to link {index}");
@@ -278,10 +230,6 @@ impl Netlink {
         self.call_unless(RouteNetlinkMessage::NewAddress(message), flags, &doing, &[EEXIST])
     }
 
-    /// Takes an address from a link.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
     pub fn delete_address(&mut self, index: u32, address: Cidr) -> Result<(), NetlinkError> {
         let message = address_message(index, address);
         let doing = format!("removing {address} from link {index}");
@@ -293,10 +241,7 @@ impl Netlink {
         )
     }
 
-    /// The routes of the main table, IPv4 and IPv6, default routes included.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists the IPv4 and IPv6 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -312,20 +257,13 @@ impl Netlink {
         Ok(routes)
     }
 
-    /// Adds a route, or replaces the one to the same destination with the same metric.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Adds a route, or replaces the one with the same destination and metric.
     pub fn replace_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
         let doing = format!("routing {}", route.destination);
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         self.call(RouteNetlinkMessage::NewRoute(route_message(route)), flags, &doing).map(|_| ())
     }
 
-    /// Removes a route.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
     pub fn delete_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
         let doing = format!("removing the route to {}", route.destination);
         let message = RouteNetlinkMessage::DelRoute(route_message(route));
@@ -401,17 +339,13 @@ fn acknowledged(code: Option<NonZeroI32>, doing: &str) -> Result<(), NetlinkErro
     Err(NetlinkError::Refused { doing: doing.to_owned(), source })
 }
 
-/// A socket that becomes readable when a link appears, goes, or changes.
+/// A socket that becomes readable when an interface is added, removed or changed.
 #[derive(Debug)]
 pub struct LinkWatch {
     socket: Socket,
 }
 
 impl LinkWatch {
-    /// Starts listening.
-    ///
-    /// # Errors
-    /// [`NetlinkError::Socket`].
     pub fn open() -> Result<Self, NetlinkError> {
         let doing = |source| NetlinkError::Socket {
             doing: "listening for link changes".to_owned(),
@@ -424,10 +358,7 @@ impl LinkWatch {
         Ok(Self { socket })
     }
 
-    /// Waits until there is a notice, and forgets all that there are.
-    ///
-    /// # Errors
-    /// [`NetlinkError::Socket`].
+    /// Waits for a notification, then discards all pending ones.
     pub fn wait(&mut self) -> Result<(), NetlinkError> {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         let failed = |error: nix::Error| NetlinkError::Socket {
@@ -446,7 +377,7 @@ impl LinkWatch {
         }
     }
 
-    /// Forgets all notices so far; whether there were any. What changed is to be read afresh from [`Netlink::links`].
+    /// Discards pending notifications and returns whether there were any. Read the new state with [`Netlink::links`].
     pub fn drain(&mut self) -> bool {
         let mut any = false;
         // An overrun (ENOBUFS) also means that something changed.

@@ -1,6 +1,5 @@
-//! Whole Ethernet frames on one link (packet(7)), which work before the link has an address.
-//!
-//! The socket sees every frame of the link, so it should exist only while an answer is awaited. It never blocks.
+//! Non-blocking raw Ethernet socket (packet(7)), usable before an interface has an address. It receives every frame, so keep it open only
+//! while awaiting a reply.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use nix::libc;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
 
-/// Larger than any frame without offloading, and a DHCP message is far smaller; the rest of a longer frame is cut.
+/// The receive buffer size, enough for any frame without offloading. Longer frames are truncated.
 const FRAME_BYTES: usize = 2048;
 
 /// A raw socket on one link.
@@ -19,10 +18,7 @@ pub struct PacketSocket {
 }
 
 impl PacketSocket {
-    /// Opens a socket on the link with that index. Needs CAP_NET_RAW.
-    ///
-    /// # Errors
-    /// The kernel's, as when the link is gone.
+    /// Opens a socket on the interface with this index. Needs CAP_NET_RAW.
     pub fn open(link: u32) -> io::Result<Self> {
         Self::bind(link, libc::ETH_P_ALL)
     }
@@ -56,19 +52,13 @@ impl PacketSocket {
         Ok(Self { socket })
     }
 
-    /// Sends one frame.
-    ///
-    /// # Errors
-    /// The kernel's, as when the link is down.
+    /// Sends one frame. Fails if the interface is down.
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         send(self.socket.as_raw_fd(), frame, MsgFlags::empty())?;
         Ok(())
     }
 
-    /// Takes the next frame, if one has arrived.
-    ///
-    /// # Errors
-    /// The kernel's, as when the link went down.
+    /// Returns the next frame, if one has arrived. Fails if the interface went down.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut buffer = vec![0; FRAME_BYTES];
         match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {

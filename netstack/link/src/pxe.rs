@@ -1,16 +1,14 @@
-//! What a boot server answers to firmware, beside the network's own DHCP server: which file to boot, and no address.
-//!
-//! PXE 2.1, 2.2.3 ("proxyDHCP"), and UEFI 2.10, 24.7 (HTTP boot). Only UEFI of x86-64 is answered: nothing else could start the file.
-//! Pure.
+//! I/O-free proxyDHCP responder for network boot (PXE 2.1, 2.2.3; HTTP boot in UEFI 2.10, 24.7). It offers a boot file and leaves addresses
+//! to the network's DHCP server. Only x86-64 UEFI clients are answered, because no other can boot the image.
 
 use std::net::Ipv4Addr;
 
-/// Where firmware asks again, once it has an address.
+/// The port that firmware queries after it has an address.
 pub const BOOT_SERVICE_PORT: u16 = 4011;
-/// What the file is called, by TFTP and by HTTP.
+/// The boot file's name for both TFTP and HTTP.
 pub const FILE: &str = "podium.efi";
 
-/// RFC 2131, figure 1, up to and with the four bytes in front of the options.
+/// The size of the fixed DHCP header (RFC 2131, figure 1), including the magic cookie.
 const HEAD_BYTES: usize = 240;
 const COOKIE: [u8; 4] = [99, 130, 83, 99];
 const NEXT_SERVER_AT: usize = 20;
@@ -29,16 +27,16 @@ const OFFER: u8 = 2;
 const REQUEST: u8 = 3;
 const ACKNOWLEDGEMENT: u8 = 5;
 
-/// Where a question came in.
+/// The port on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// DHCP's own; the answer goes to everybody.
+    /// The DHCP port; the reply is broadcast.
     Dhcp,
-    /// [`BOOT_SERVICE_PORT`]; the answer goes to who asked.
+    /// [`BOOT_SERVICE_PORT`]; the reply is unicast.
     BootService,
 }
 
-/// The answer of a server that has the file at this address, by TFTP and at this port of HTTP; none to what is not for it.
+/// Builds a reply that offers the boot file at `server`, by TFTP or on `http_port`. Returns `None` for other requests.
 pub fn answer(question: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> Option<Vec<u8>> {
     let (head, options) = question.split_first_chunk::<HEAD_BYTES>()?;
     if head.first() != Some(&1) || !head.ends_with(&COOKIE) {
@@ -49,7 +47,7 @@ pub fn answer(question: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> 
         (Port::BootService, [REQUEST]) => ACKNOWLEDGEMENT,
         _ => return None,
     };
-    // IANA's processor architecture types; firmware disagrees about which of 7 and 9 it is.
+    // IANA architecture types. Firmware uses either 7 or 9 for x86-64.
     let (class, file) = match option(options, ARCHITECTURE)? {
         [0, 7 | 9] => ("PXEClient", FILE.to_owned()),
         [0, 16] => ("HTTPClient", format!("http://{server}:{http_port}/{FILE}")),
@@ -57,7 +55,7 @@ pub fn answer(question: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> 
     };
     option(options, CLASS).filter(|asked| asked.starts_with(class.as_bytes()))?;
 
-    // The transaction, the client's addresses and the relay go back as they came.
+    // Echo the transaction ID and the client and relay addresses.
     let mut answer = head.to_vec();
     let mut put = |at: usize, bytes: &[u8]| {
         answer.iter_mut().skip(at).zip(bytes).for_each(|(to, from)| *to = *from);
@@ -98,7 +96,7 @@ fn option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
     }
 }
 
-/// What firmware of this architecture and class asks first: for tests and the fuzzer.
+/// Builds a firmware DHCPDISCOVER for tests and the fuzzer.
 #[doc(hidden)]
 pub fn discovery(architecture: u8, class: &str) -> Vec<u8> {
     let mut question = [[1, 1, 6, 0, 9, 9, 9, 9].as_slice(), &[0; 228], &COOKIE].concat();
@@ -132,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_the_networks_own_server_is_not_answered() {
+    fn unsupported_requests_are_ignored() {
         assert_eq!(answered(&discovery(0, "PXEClient"), Port::Dhcp), None, "a BIOS");
         assert_eq!(answered(&discovery(11, "PXEClient"), Port::Dhcp), None, "ARM");
         assert_eq!(answered(&discovery(7, "MSFT 5.0"), Port::Dhcp), None, "no firmware");

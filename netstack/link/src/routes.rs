@@ -1,7 +1,6 @@
-//! From where a network says that packets go to the routes that the kernel takes.
+//! Pure conversion of static and DHCP routes to kernel routes.
 //!
-//! Clouds lease single addresses (a prefix of /32) whose router lies beyond them: nothing that the kernel knows leads to
-//! it, so it refuses the route until it is told that the router is on the link all the same. Pure.
+//! Clouds lease /32 addresses whose gateway is outside the subnet. The kernel rejects such a route unless the gateway is declared on-link.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,24 +10,24 @@ use serde::{Deserialize, Serialize};
 use crate::Cidr;
 use crate::netlink::Route;
 
-/// One network, and by whom it is reached.
+/// A route from the machine config or DHCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaticRoute {
-    /// The network; prefix length 0 is everything else.
+    /// Prefix length 0 is the default route.
     pub destination: Cidr,
-    /// The router; none if the network is on the link itself.
+    /// The gateway; `None` for an on-link network.
     pub router: Option<IpAddr>,
 }
 
 impl StaticRoute {
-    /// The way to everything that no other route leads to.
+    /// The default route through `router`.
     pub fn default_through(router: IpAddr) -> Self {
         let any: IpAddr = if router.is_ipv4() { [0; 4].into() } else { [0u16; 8].into() };
         Self { destination: Cidr::new(any, 0), router: Some(router) }
     }
 }
 
-/// The kernel's routes for `wanted`, in an order in which it takes them, on a link that has the addresses `own`.
+/// The kernel routes for `wanted` on an interface with the addresses `own`, in an order that the kernel accepts.
 pub fn kernel_routes(link: u32, metric: u32, own: &[Cidr], wanted: &[StaticRoute]) -> Vec<Route> {
     let route = |destination: Cidr, gateway: Option<IpAddr>, onlink: bool| Route {
         destination,
@@ -76,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_router_in_the_own_network_needs_nothing_else() {
+    fn gateway_in_subnet_needs_no_extra_route() {
         let wanted = [StaticRoute::default_through(address("10.0.2.2"))];
         assert_eq!(shown("10.0.2.15/24", &wanted), ["0.0.0.0/0 via 10.0.2.2"]);
         let wanted = [StaticRoute::default_through(address("fe80::1"))];
@@ -84,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_router_beyond_a_single_address_is_reached_first() {
+    fn gateway_outside_subnet_gets_a_host_route_first() {
         let wanted = [StaticRoute::default_through(address("172.31.1.1"))];
         assert_eq!(
             shown("65.21.0.7/32", &wanted),
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_router_that_the_server_put_on_the_link_is_not_put_there_twice() {
+    fn existing_on_link_route_is_not_duplicated() {
         let wanted = [
             StaticRoute::default_through(address("10.128.0.1")),
             StaticRoute { destination: cidr("10.128.0.1/32"), router: None },

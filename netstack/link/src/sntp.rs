@@ -1,8 +1,7 @@
-//! Asking a time server (SNTPv4, RFC 4330): 48 bytes out, 48 bytes back, one reading of the time. What several servers'
-//! readings come to is in [`selection`].
+//! SNTPv4 client messages (RFC 4330). [`selection`] combines the samples of several servers.
 //!
-//! Forty lines of format and a handful of sanity rules are less than any crate's surface. Nothing here reads a clock:
-//! the caller says when the packet left and came back, and takes answers only from the address and port that it asked.
+//! The format is too small to justify a dependency. This module reads no clock: the caller measures the round trip and must accept replies
+//! only from the queried address and port.
 
 use std::time::Duration;
 
@@ -12,49 +11,45 @@ pub mod selection;
 const EPOCH_SECONDS: u64 = 2_208_988_800;
 /// The length of a packet without extensions.
 pub const PACKET_BYTES: usize = 48;
-/// Where servers listen.
 pub const PORT: u16 = 123;
-/// A server that is further from a true clock is none. RFC 5905 has one second; servers of office networks say more of
-/// themselves than that, and certificates do not mind.
+/// The maximum root distance. RFC 5905 uses one second, but office servers report more, and certificate validation tolerates it.
 const ROOT_DISTANCE_MAX: Duration = Duration::from_secs(5);
 
-/// An answer that is not to be used.
+/// The reason why an SNTP reply is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SntpError {
-    /// Too short, or no answer of a server.
-    #[error("the packet is no answer of a time server")]
+    #[error("the packet is not a valid SNTP reply")]
     Malformed,
-    /// It does not belong to our question: forged or late.
-    #[error("the answer belongs to another question")]
+    /// A forged or late reply.
+    #[error("the SNTP reply does not match the request")]
     Foreign,
-    /// The server says that its own clock is not set, or asks to be left alone.
+    /// The server is unsynchronised or sent a kiss-o'-death packet.
     #[error("the server's clock is not synchronised")]
     Unsynchronised,
 }
 
-/// What a server said.
+/// A time measurement from one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeSample {
-    /// Since 1970, at the moment when the answer arrived.
+    /// The Unix time at which the reply arrived.
     pub time: Duration,
-    /// How far from the truth that may be: half of the way there and back, and what the server says of itself.
+    /// The error bound: half the round trip plus the server's root distance.
     pub error: Duration,
 }
 
-/// A question: the packet, and the number that the answer must repeat.
+/// An SNTP request, identified by a nonce that the reply must echo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SntpRequest {
-    /// A random number in the place of our time, which the server need not know.
+    /// A random value sent as the transmit timestamp, which hides the local time.
     nonce: u64,
 }
 
 impl SntpRequest {
-    /// A question with a random number.
     pub fn new(nonce: u64) -> Self {
         Self { nonce }
     }
 
-    /// What to send to the server's port 123.
+    /// Encodes the request.
     pub fn packet(self) -> [u8; PACKET_BYTES] {
         let mut packet = [0; PACKET_BYTES];
         // No leap warning, version 4, mode client.
@@ -64,10 +59,7 @@ impl SntpRequest {
         packet
     }
 
-    /// What the server said, `round_trip` after the question left.
-    ///
-    /// # Errors
-    /// [`SntpError`]. After [`SntpError::Foreign`] the true answer may still come.
+    /// Parses a reply received `round_trip` after the request. After [`SntpError::Foreign`], the matching reply may still arrive.
     pub fn answered(self, packet: &[u8], round_trip: Duration) -> Result<TimeSample, SntpError> {
         let [first, stratum, ..] = packet else { return Err(SntpError::Malformed) };
         let number = |at: usize| -> Result<u64, SntpError> {
@@ -86,13 +78,13 @@ impl SntpRequest {
         if mode != 4 || !matches!(version, 3 | 4) {
             return Err(SntpError::Malformed);
         }
-        // The way to the true clock there and back, and how far that clock may have strayed.
+        // Root distance: half the root delay plus the root dispersion.
         let distance = short(root >> 32) / 2 + short(root & u64::from(u32::MAX));
         let is_synchronised = leap != 3 && (1..=15).contains(stratum);
         if !is_synchronised || transmit == 0 || distance > ROOT_DISTANCE_MAX {
             return Err(SntpError::Unsynchronised);
         }
-        // What the server took to think is no time on the wire.
+        // Exclude the server's processing time from the network delay.
         let thinking = since_epoch(transmit).saturating_sub(since_epoch(receive)).min(round_trip);
         let way = (round_trip - thinking) / 2;
         Ok(TimeSample { time: since_epoch(transmit) + way, error: distance + way })
@@ -104,7 +96,7 @@ fn short(number: u64) -> Duration {
     Duration::from_nanos((number * 1_000_000_000) >> 16)
 }
 
-/// NTP's 32.32 seconds as a time since 1970. Counting began anew in 2036: small numbers are of that era.
+/// Converts an NTP 32.32 timestamp to Unix time. Small values belong to the era that starts in 2036.
 fn since_epoch(timestamp: u64) -> Duration {
     let (seconds, fraction) = (timestamp >> 32, timestamp & u64::from(u32::MAX));
     let seconds = if seconds < 1 << 31 { seconds + (1 << 32) } else { seconds };
@@ -153,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_answer_is_refused() {
+    fn mismatched_reply_is_rejected() {
         let packet = answer(SntpRequest::new(7), ntp(1.7e9), ntp(1.7e9));
         assert_eq!(SntpRequest::new(8).answered(&packet, Duration::ZERO), Err(SntpError::Foreign));
     }
 
     #[test]
-    fn a_server_that_cannot_be_right_is_refused() {
+    fn unreliable_server_is_rejected() {
         use SntpError::{Malformed, Unsynchronised};
         let question = SntpRequest::new(7);
         let good = answer(question, ntp(1.7e9), ntp(1.7e9));

@@ -1,42 +1,40 @@
-//! The sending side of TFTP (RFC 1350), with what firmware asks for to make it bearable: the file's size, larger blocks, and several of
-//! them at a time (RFC 2347, 2348, 2349, 7440). Pure.
+//! I/O-free TFTP sender (RFC 1350) with the `tsize`, `blksize` and `windowsize` options (RFC 2347, 2348, 2349, 7440).
 
 use std::ops::Range;
 
-/// Where requests come in.
 pub const PORT: u16 = 69;
 
 const READ: [u8; 2] = [0, 1];
 const DATA: [u8; 2] = [0, 3];
 const ACKNOWLEDGEMENT: [u8; 2] = [0, 4];
 const OPTIONS: [u8; 2] = [0, 6];
-/// The answer about any other file.
+/// The error packet for an unknown file.
 pub const NOT_FOUND: &[u8] = b"\0\x05\0\x01there is no such file\0";
 
-/// What fits one Ethernet frame.
+/// The largest block that fits in one Ethernet frame.
 const BLOCK_BYTES_MAX: u64 = 1468;
-/// A request with a false sender draws no more than a window.
+/// The window limit, which bounds amplification by a spoofed request.
 const WINDOW_MAX: u64 = 16;
 
-/// One file on its way.
+/// The state of one file transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transfer {
-    /// What was asked for.
+    /// The requested file name.
     pub file: String,
     file_bytes: u64,
     block_bytes: u64,
     window: u64,
-    /// The options that were agreed to, as a packet, until the other end has it.
+    /// The OACK packet, until the client acknowledges it.
     agreed: Option<Vec<u8>>,
-    /// How many blocks the other end has.
+    /// The number of acknowledged blocks.
     done: u64,
 }
 
-/// A packet: its head, and then these bytes of the file.
+/// A packet header and the file range that follows it.
 pub type Packet = (Vec<u8>, Range<u64>);
 
 impl Transfer {
-    /// What a request asks of a server whose file has so many bytes; none if it is no request to read.
+    /// Starts a transfer for a read request. Returns `None` for any other packet.
     pub fn requested(request: &[u8], file_bytes: u64) -> Option<Self> {
         let mut words = str::from_utf8(request.strip_prefix(&READ)?).ok()?.split('\0');
         let file = words.next()?.trim_start_matches('/').to_owned();
@@ -63,7 +61,7 @@ impl Transfer {
         Some(transfer)
     }
 
-    /// What is to be sent now, and again if nothing is heard; nothing when all has arrived.
+    /// The packets to send or retransmit; empty once the transfer is complete.
     pub fn due(&self) -> Vec<Packet> {
         if let Some(agreed) = &self.agreed {
             return vec![(agreed.clone(), 0..0)];
@@ -76,26 +74,26 @@ impl Transfer {
         self.on_their_way().map(packet).collect()
     }
 
-    /// Takes what the other end says: whether the transfer has moved on, or none if that has given up.
+    /// Processes a client packet. Returns whether the transfer advanced, or `None` if the client aborted.
     pub fn hear(&mut self, packet: &[u8]) -> Option<bool> {
         let heard = packet.strip_prefix(&ACKNOWLEDGEMENT)?.get(..2)?;
         if self.agreed.is_some() {
             return Some(self.agreed.take_if(|_| heard == [0, 0]).is_some());
         }
-        // An answer to what was acknowledged before would double every packet from then on (RFC 1123, 4.2.3.1).
+        // Ignore duplicate ACKs, which would cause the Sorcerer's Apprentice bug (RFC 1123, 4.2.3.1).
         let block = self.on_their_way().find(|block| number(block + 1) == heard);
         self.done = block.map_or(self.done, |block| block + 1);
         Some(block.is_some())
     }
 
-    /// Counted from zero. The last block is short, be it empty.
+    /// The zero-based blocks of the current window. The file's last block is short, possibly empty.
     fn on_their_way(&self) -> Range<u64> {
         let blocks = self.file_bytes / self.block_bytes + 1;
         self.done..blocks.min(self.done + self.window)
     }
 }
 
-/// Numbers begin anew at zero when they run out.
+/// Encodes a block number, which wraps to zero.
 fn number(block: u64) -> [u8; 2] {
     let [.., high, low] = block.to_be_bytes();
     [high, low]
@@ -105,7 +103,7 @@ fn number(block: u64) -> [u8; 2] {
 mod tests {
     use super::*;
 
-    /// The bytes that a client gets which loses every seventh packet.
+    /// The bytes received by a client that loses every seventh packet.
     fn received(mut transfer: Transfer) -> u64 {
         let (mut bytes, mut count) = (0, 0);
         loop {
@@ -132,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_arrives_once_also_beyond_the_last_number() {
+    fn transfer_survives_loss_and_block_number_wraparound() {
         for options in ["", "blksize\x008\0windowsize\x004\0"] {
             for bytes in [0, 511, 512, 8 * 70_000] {
                 let request = format!("\0\x01podium.efi\0octet\0{options}");
@@ -143,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_agreed_to_within_bounds() {
+    fn options_are_negotiated_within_limits() {
         let request =
             b"\0\x01/a\0OCTET\0TSize\x000\0blksize\x009000\0other\x001\0windowsize\x0099\0";
         let mut transfer = Transfer::requested(request, 77).expect("a request");

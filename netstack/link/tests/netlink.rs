@@ -1,4 +1,4 @@
-//! Against the kernel, in a network namespace of the test's own.
+//! Tests of the rtnetlink client against the kernel, each in its own network namespace.
 
 use std::os::fd::AsFd as _;
 
@@ -22,7 +22,7 @@ fn in_namespace(check: impl FnOnce(&mut Netlink) + Send) {
     });
 }
 
-/// A link to work on. Not every kernel that tests run on has dummies.
+/// Creates a test interface. Some test kernels lack dummy interfaces.
 fn add_link(netlink: &mut Netlink) -> u32 {
     let own = std::fs::File::open("/proc/thread-self/ns/net").expect("this namespace");
     netlink.add_veth("d0", "d0-peer", own.as_fd(), 1500).expect("a link");
@@ -44,7 +44,7 @@ fn a_new_namespace_has_lo_and_it_can_be_brought_up() {
 }
 
 #[test]
-fn adding_twice_is_adding_once() {
+fn additions_are_idempotent() {
     in_namespace(|netlink| {
         let link = add_link(netlink);
         assert_eq!(add_link(netlink), link);
@@ -76,7 +76,7 @@ fn adding_twice_is_adding_once() {
 }
 
 #[test]
-fn removing_what_is_not_there_is_no_error() {
+fn removals_are_idempotent() {
     in_namespace(|netlink| {
         let link = add_link(netlink);
         netlink.delete_address(link, cidr("10.0.0.1/24")).expect("no address");
@@ -95,7 +95,7 @@ fn removing_what_is_not_there_is_no_error() {
 }
 
 #[test]
-fn a_refusal_names_what_was_asked() {
+fn error_names_the_operation() {
     in_namespace(|netlink| {
         let error = netlink.add_address(4711, cidr("10.0.0.1/24")).expect_err("no such link");
         assert_eq!(error.to_string(), "adding 10.0.0.1/24 to link 4711");
@@ -120,7 +120,7 @@ fn a_veth_pair_spans_two_namespaces() {
 }
 
 #[test]
-fn who_waits_for_changes_is_told_of_one() {
+fn link_watch_reports_a_change() {
     in_namespace(|netlink| {
         let mut watch = LinkWatch::open().expect("a watch");
         assert!(!watch.drain());
@@ -132,11 +132,11 @@ fn who_waits_for_changes_is_told_of_one() {
 }
 
 #[test]
-fn a_single_address_reaches_everything_through_a_router_outside_of_it() {
+fn host_prefix_routes_through_an_off_subnet_gateway() {
     in_namespace(|netlink| {
         let link = add_link(netlink);
         netlink.set_up(link, true).expect("up");
-        // The other end too, or the link has no carrier and its routes are dead.
+        // The peer must be up too, or the interface has no carrier and its routes are unusable.
         let peer = netlink.link("d0-peer").expect("links").expect("the other end").index;
         netlink.set_up(peer, true).expect("up");
         let own = cidr("65.21.0.7/32");

@@ -1,8 +1,7 @@
-//! What crosses the switch, kept for somebody to look at.
+//! Packet capture on the virtual switch, with pcap output.
 //!
-//! A capture holds the frames that leave the switch, after what the links did to them; a flooded frame counts once for every
-//! port that it leaves by. It is bounded: past the bound frames are counted and not kept, so a claim about what is *not* in a
-//! capture must look at [`Capture::missed`] as well.
+//! Frames are captured on egress, after link faults; a flooded frame appears once per output port. Above the size limit frames are only
+//! counted, so a test that asserts a frame's absence must also check [`Capture::missed`].
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -11,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::fabric::{Delivery, PortId};
 
-/// Twenty seconds of what emulated machines can move, or an hour of an idle cluster.
+/// The capture size limit: twenty seconds of full load on emulated machines, or an hour of an idle cluster.
 const BYTES_MAX: usize = 256 << 20;
 /// libpcap's file header for nanosecond times, little endian (draft-ietf-opsawg-pcap, 4).
 const PCAP_MAGIC: u32 = 0xa1b2_3c4d;
@@ -21,13 +20,12 @@ const PCAP_ETHERNET: u32 = 1;
 /// A frame that crossed a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CapturedFrame {
-    /// When it left the switch.
+    /// The time at which the frame left the switch.
     pub at: SystemTime,
-    /// The port that it came in by.
+    /// The ingress port.
     pub from: PortId,
-    /// The port that it left by.
+    /// The egress port.
     pub to: PortId,
-    /// The frame.
     pub frame: Vec<u8>,
 }
 
@@ -38,7 +36,7 @@ struct CaptureBuffer {
     missed: u64,
 }
 
-/// What has been captured so far. Dropping it ends the capture.
+/// A running packet capture. Dropping it stops the capture.
 #[derive(Debug)]
 pub struct Capture(Arc<Mutex<CaptureBuffer>>);
 
@@ -49,13 +47,13 @@ impl Capture {
         lock(&self.0).frames.clone()
     }
 
-    /// How many frames there was no room for.
+    /// The number of frames discarded at the size limit.
     #[must_use]
     pub fn missed(&self) -> u64 {
         lock(&self.0).missed
     }
 
-    /// The frames in which `marker` stands in clear.
+    /// The frames that contain `marker` in plaintext.
     #[must_use]
     pub fn with(&self, marker: &[u8]) -> Vec<CapturedFrame> {
         let holds =
@@ -63,10 +61,7 @@ impl Capture {
         lock(&self.0).frames.iter().filter(holds).cloned().collect()
     }
 
-    /// Writes what there is as a libpcap file, for tcpdump and Wireshark.
-    ///
-    /// # Errors
-    /// `out` does not take it.
+    /// Writes the capture as a pcap file for tcpdump and Wireshark.
     pub fn write_pcap(&self, out: &mut impl Write) -> io::Result<()> {
         let mut header = Vec::with_capacity(24);
         header.extend_from_slice(&PCAP_MAGIC.to_le_bytes());
@@ -98,14 +93,14 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Records what passes between two of `between`; times count from `started`.
+    /// Records traffic between any two ports in `between`. Timestamps are relative to `started`.
     pub(crate) fn new(between: BTreeSet<PortId>, started: SystemTime) -> (Self, Capture) {
         let recorded = Arc::new(Mutex::new(CaptureBuffer::default()));
         let capture = Capture(Arc::clone(&recorded));
         (Self { between, started, recorded }, capture)
     }
 
-    /// `false`: nobody looks any more.
+    /// Returns `false` once the [`Capture`] has been dropped.
     pub(crate) fn is_wanted(&self) -> bool {
         Arc::strong_count(&self.recorded) > 1
     }
@@ -129,7 +124,7 @@ impl Recorder {
     }
 }
 
-/// Whoever panicked while it looked has changed nothing.
+/// Locks and ignores poisoning, because readers modify nothing.
 fn lock(recorded: &Mutex<CaptureBuffer>) -> MutexGuard<'_, CaptureBuffer> {
     recorded.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -147,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_passes_between_the_named_ports_is_kept() {
+    fn capture_is_limited_to_the_selected_ports() {
         let (recorder, capture) = recorder();
         recorder.record(Duration::ZERO, &delivery(0, 1, b"a secret"));
         recorder.record(Duration::ZERO, &delivery(0, 2, b"a secret"));
@@ -158,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_there_is_no_room_for_is_counted() {
+    fn overflow_frames_are_counted() {
         let (recorder, capture) = recorder();
         let large = vec![0; BYTES_MAX];
         recorder.record(Duration::ZERO, &delivery(0, 1, &large));
@@ -175,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pcap_file_has_its_header_and_each_frame_its_own() {
+    fn pcap_has_file_and_record_headers() {
         let (recorder, capture) = recorder();
         recorder.record(Duration::new(3, 7), &delivery(0, 1, b"frame"));
         let mut file = Vec::new();

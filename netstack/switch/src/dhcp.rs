@@ -1,7 +1,5 @@
-//! The gateway's DHCP server (RFC 2131): fixed leases, decided from the card's address alone.
-//!
-//! Pure: a request in, the reply out. A card that no lease names gets no answer, because an address that two rigs' runs give
-//! to different machines makes a failing test lie.
+//! I/O-free DHCP server (RFC 2131) of the local cluster's gateway, with static leases by MAC address. Unknown MAC addresses get no reply,
+//! because dynamic addresses would make test failures misleading.
 
 use std::net::Ipv4Addr;
 
@@ -9,39 +7,37 @@ use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 
 use crate::{MacAddress, router};
 
-/// Long enough that a rig never sees it end.
+/// The lease time, long enough never to expire in a local cluster.
 const LEASE_SECONDS: u32 = 3600;
-/// When machines renew. They ask for the time whenever they do, so one that was thawed from a snapshot, or was paused, has an old
-/// clock for no longer than this; and a renewal costs an emulated machine some milliseconds.
+/// The renewal time. Machines query SNTP at each renewal, so this bounds how long a restored or paused VM has a stale clock. A renewal
+/// costs a few milliseconds.
 const RENEW_SECONDS: u32 = 30;
 const OPTION_HOST_NAME: u8 = 12;
 const OPTION_TIME_SERVERS: u8 = 42;
-/// smoltcp reads it by itself, and does not write it.
+/// smoltcp parses this option but does not emit it.
 const OPTION_RENEWAL_TIME: u8 = 58;
 
-/// One card's address and name.
+/// A static lease for one NIC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The card.
     pub mac: MacAddress,
-    /// Its address.
     pub address: Ipv4Addr,
-    /// Its machine's name, a DNS label (RFC 2132, 3.14: Host Name).
+    /// The host name, a DNS label (RFC 2132, 3.14).
     pub name: String,
 }
 
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) gateway: Ipv4Addr,
-    /// Whether there are several subnets. On a single one the gateway is what machines take for their router.
+    /// True with several subnets. With one, the gateway is the default router.
     is_routed: bool,
     leases: Vec<Lease>,
-    /// Those before the last change: whoever renews one keeps it.
+    /// The previous leases, which remain renewable.
     former: Vec<Lease>,
 }
 
 impl Server {
-    /// A server on the gateway's address, which is also the one of the name server and the time server.
+    /// Creates a server at the gateway's address, which it also advertises for DNS and NTP.
     pub(crate) fn new(gateway: Ipv4Addr, is_routed: bool, leases: Vec<Lease>) -> Self {
         Self { gateway, is_routed, leases, former: Vec::new() }
     }
@@ -200,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_card_is_offered_and_granted_its_address() {
+    fn known_mac_is_offered_and_granted_its_address() {
         let mac = MacAddress::of_vm(1);
         let offer = ask(mac, DhcpMessageType::Discover, None, None);
         assert_eq!(offer, Some((DhcpMessageType::Offer, ADDRESS)));
@@ -209,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_carries_the_machines_name_and_what_tells_it_the_time() {
+    fn lease_includes_hostname_and_time_server() {
         let request = encode(&blank(MacAddress::of_vm(1))).expect("a request");
         let offer = server().answer(&request).expect("an offer");
         assert!(offer.windows(4).any(|it| it == [OPTION_HOST_NAME, 2, b'n', b'2']), "{offer:?}");
@@ -221,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_renews_keeps_its_address_and_whoever_boots_gets_the_new_one() {
+    fn changed_lease_applies_at_boot_but_not_at_renewal() {
         let mac = MacAddress::of_vm(1);
         let elsewhere = Ipv4Addr::new(10, 77, 0, 131);
         let mut server = server();
@@ -240,27 +236,27 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_address_is_refused() {
+    fn wrong_address_gets_a_nak() {
         let wrong = Some(Ipv4Addr::new(10, 77, 0, 99));
         let nak = ask(MacAddress::of_vm(1), DhcpMessageType::Request, wrong, Some(GATEWAY));
         assert_eq!(nak, Some((DhcpMessageType::Nak, Ipv4Addr::UNSPECIFIED)));
     }
 
     #[test]
-    fn a_request_to_another_server_is_left_alone() {
+    fn request_for_another_server_is_ignored() {
         let other = Some(Ipv4Addr::new(10, 77, 0, 2));
         let silence = ask(MacAddress::of_vm(1), DhcpMessageType::Request, Some(ADDRESS), other);
         assert_eq!(silence, None);
     }
 
     #[test]
-    fn an_unknown_card_gets_no_answer() {
+    fn unknown_mac_gets_no_reply() {
         assert_eq!(ask(MacAddress::of_vm(2), DhcpMessageType::Discover, None, None), None);
     }
 
     proptest::proptest! {
         #[test]
-        fn no_datagram_makes_it_panic(bytes in proptest::collection::vec(0u8.., 0..400)) {
+        fn parser_never_panics(bytes in proptest::collection::vec(0u8.., 0..400)) {
             let _ = server().answer(&bytes);
         }
     }

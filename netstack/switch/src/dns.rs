@@ -1,7 +1,5 @@
-//! The gateway's DNS server (RFC 1035): a handful of fixed names; the rest is relayed or does not exist.
-//!
-//! Pure: a query in, an [`Answer`] out. It is not a name server for anything but the rig, so it answers one A question per
-//! query and says "no such name" (NXDOMAIN) or "no such record" to everything else.
+//! Minimal I/O-free DNS server (RFC 1035) of the local cluster's gateway. It serves A records for a few fixed names and NODATA for their
+//! other types. Other names are relayed or get NXDOMAIN.
 
 use std::net::Ipv4Addr;
 
@@ -12,17 +10,16 @@ pub(crate) const NO_ERROR: u8 = 0;
 pub(crate) const SERVER_FAILURE: u8 = 2;
 pub(crate) const NO_SUCH_NAME: u8 = 3;
 pub(crate) const REFUSED: u8 = 5;
-/// Short: a rig that is taken down and up again may give a name another address.
+/// A short TTL, because a recreated cluster may give a name another address.
 const TTL_SECONDS: u32 = 5;
 
-/// What to do with a query.
+/// The handling of a DNS query.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// Send this back.
     Reply(Vec<u8>),
-    /// The name is none of the rig's: ask elsewhere, or refuse with [`refuse`].
+    /// Not a local name: forward the query, or reject it with [`refuse`].
     Elsewhere,
-    /// Not a query: say nothing.
+    /// Not a query: send no reply.
     Nothing,
 }
 
@@ -49,7 +46,7 @@ pub(crate) fn response(query: &[u8], code: u8, addresses: &[Ipv4Addr]) -> Option
     Some(reply)
 }
 
-/// "No such name", for a query that [`answer`] called [`Answer::Elsewhere`] when there is no elsewhere.
+/// Builds NXDOMAIN for an [`Answer::Elsewhere`] query when there is no upstream.
 pub(crate) fn refuse(query: &[u8]) -> Option<Vec<u8>> {
     response(query, NO_SUCH_NAME, &[])
 }
@@ -82,7 +79,7 @@ pub(crate) fn question(query: &[u8]) -> Option<(String, u16, usize)> {
         if length == 0 {
             break;
         }
-        // Compression has no place in a first question (RFC 1035, 4.1.4: pointers point backwards).
+        // The first question cannot be compressed, because pointers point backwards (RFC 1035, 4.1.4).
         if length > 63 {
             return None;
         }
@@ -138,7 +135,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_asked_elsewhere_or_refused() {
+    fn unknown_name_is_forwarded_or_gets_nxdomain() {
         let unknown = query("example.org", TYPE_A);
         assert_eq!(answer(&unknown, &names()), Answer::Elsewhere);
         assert_eq!(refuse(&unknown).map(|reply| reply[3] & 0x0f), Some(NO_SUCH_NAME));
@@ -146,7 +143,7 @@ pub(crate) mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_datagram_makes_it_panic(bytes in proptest::collection::vec(0u8.., 0..80)) {
+        fn parser_never_panics(bytes in proptest::collection::vec(0u8.., 0..80)) {
             let _ = (answer(&bytes, &names()), refuse(&bytes));
         }
     }

@@ -1,10 +1,7 @@
-//! Where a frame goes: a learning switch whose links can be made bad.
+//! I/O-free learning Ethernet switch with fault injection, comparable to a Linux bridge with netem. [`link`] applies the faults.
 //!
-//! Pure: frames and time in, frames out; the caller moves the bytes. What a link does to a frame is [`link`]'s.
-//!
-//! Every directed pair of ports is a link of its own, for unicast and for the copies of a flooded frame alike, so machines can
-//! be cut off from each other pair by pair: A may see B and B see C while A does not see C. That holds across the
-//! [`Router`] too, which is no port: a frame that it passes on crosses the link between its two ends.
+//! Each directed pair of ports is a separate link, for unicast and flooded frames alike, which allows partial partitions: A reaches B and B
+//! reaches C, but A does not reach C. The [`Router`] has no port, so a routed frame also uses the link between its source and destination.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,15 +21,15 @@ pub struct PortId(pub usize);
 /// A frame that leaves the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The port that it came in by; for what the router itself says, the one that it leaves by.
+    /// The ingress port; for the router's own frames, the egress port.
     pub from: PortId,
-    /// The port that it leaves by.
+    /// The egress port.
     pub to: PortId,
-    /// The frame, from the destination's address on.
+    /// The frame, starting at the destination MAC address.
     pub frame: Vec<u8>,
 }
 
-/// The most addresses that are remembered; a VM that invents addresses must not grow the table without end.
+/// The MAC table limit, which guards against a VM that floods addresses.
 const ADDRESSES_MAX: usize = 4096;
 
 /// A learning Ethernet switch with link conditions.
@@ -48,7 +45,7 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// A switch with `ports` ports, all links good. `seed` decides which frames a lossy link loses.
+    /// Creates a switch with healthy links. `seed` makes random faults reproducible.
     #[must_use]
     pub fn new(ports: usize, seed: u64) -> Self {
         Self {
@@ -62,16 +59,15 @@ impl Fabric {
         }
     }
 
-    /// The same with a router, which knows the subnet of each port.
+    /// Adds a router between the ports' subnets.
     #[must_use]
     pub fn with(self, router: Option<Router>) -> Self {
         Self { router, ..self }
     }
 
-    /// Sets what happens to frames from one port to another, in that direction only. Frames that a link delays are in it, and
-    /// a cut loses them.
+    /// Sets the faults of one directed link. Cutting it also drops its delayed frames.
     pub fn set_condition(&mut self, from: PortId, to: PortId, condition: LinkCondition) {
-        // A link that was ever bad stays, so that its dice go on where they stopped.
+        // Keep a healed link, so that its random sequence continues.
         let seed = self.seed;
         self.links.entry((from, to)).or_insert_with(|| Link::new(seed, from, to)).condition =
             condition;
@@ -80,7 +76,7 @@ impl Fabric {
         }
     }
 
-    /// Takes a frame that came in by `from` and puts what leaves now into `out`. Frames that are no Ethernet are dropped.
+    /// Switches a frame from port `from` and appends immediate deliveries to `out`. Drops malformed frames.
     pub fn receive(&mut self, now: Duration, from: PortId, frame: &[u8], out: &mut Vec<Delivery>) {
         let Some((destination, source)) = addresses(frame) else { return };
         let known = self.learned.contains_key(&source) || self.learned.len() < ADDRESSES_MAX;
@@ -106,7 +102,7 @@ impl Fabric {
         }
     }
 
-    /// Puts the frames whose delay has passed into `out`, earliest first, and what the router says unasked.
+    /// Appends due router advertisements and delayed frames to `out`, earliest first.
     pub fn release(&mut self, now: Duration, out: &mut Vec<Delivery>) {
         let advertised = self.router.iter_mut().flat_map(|router| router.advertise(now));
         out.extend(advertised.map(|(to, frame)| Delivery { from: to, to, frame }));
@@ -118,7 +114,7 @@ impl Fabric {
         }
     }
 
-    /// When [`Fabric::release`] has something to do next.
+    /// The next time at which [`Fabric::release`] is due.
     #[must_use]
     pub fn next_release(&self) -> Option<Duration> {
         let late = self.late.first_key_value().map(|((due, _), _)| *due);

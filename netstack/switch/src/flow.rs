@@ -1,7 +1,5 @@
-//! One TCP connection between a VM and the host: bytes are copied between smoltcp's socket and the host's.
-//!
-//! Each direction ends by itself: a FIN from either side is passed on when the bytes before it have been, so half-closed
-//! connections (an HTTP client that shuts down its sending side, `redis-cli` at end of input) behave as on a wire.
+//! TCP relay between a VM's smoltcp socket and a host socket. Each FIN is forwarded after the data before it, so half-closed connections
+//! work.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -26,7 +24,7 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// Joins `host`, already non-blocking, to the VM's side.
+    /// Connects the non-blocking `host` stream to the VM's socket.
     pub(crate) fn new(handle: SocketHandle, host: TcpStream) -> Self {
         Self {
             handle,
@@ -48,7 +46,7 @@ impl Flow {
         }
     }
 
-    /// Copies what can be copied now. `false`: this flow is over and its socket may be removed.
+    /// Copies data without blocking. Returns `false` once the flow has ended and its socket may be removed.
     pub(crate) fn pump(&mut self, guest: &mut Socket<'_>) -> bool {
         if matches!(guest.state(), State::SynSent | State::SynReceived) {
             return true;
@@ -96,7 +94,7 @@ impl Flow {
         }
         if !guest.may_recv() && !self.guest_ended {
             self.guest_ended = true;
-            // The host's side may be gone already; then there is nobody to tell.
+            // The host side may already be closed.
             let _ = self.host.shutdown(Shutdown::Write);
         }
     }

@@ -1,7 +1,8 @@
-//! The one host on the LAN that is not a VM: DHCP, DNS and time server, and the way between the VMs and the host's ports.
+//! The virtual LAN's gateway, comparable to QEMU's user-mode network: DHCP, DNS and SNTP servers, and port forwarding between VMs and the
+//! host.
 //!
-//! It is a smoltcp interface whose wire is two queues. [`Gateway::turn`] does everything that can be done now; the caller
-//! waits for the descriptors and the time that the gateway names.
+//! It is a smoltcp interface over two frame queues. [`Gateway::turn`] does all non-blocking work; the caller waits for the descriptors and
+//! timeout that the gateway reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,21 +29,20 @@ const TCP_BUFFER_BYTES: usize = 128 * 1024;
 const LISTENERS_PER_PORT: usize = 8;
 const UDP_DATAGRAMS: usize = 64;
 const UDP_BYTES: usize = 64 * 1024;
-/// How long a VM may take to take a connection before another that would do is called. An emulated one on a busy host takes
-/// it within a second.
+/// The connect timeout before the next VM is tried. An emulated VM on a busy host accepts within a second.
 const DIAL_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a VM is called where no other would do. Calls that nobody takes must end: smoltcp asks for one hardware address a
-/// second, so those of a VM that is off keep it from finding the others.
+/// The connect timeout when there is no other VM. It is needed because smoltcp sends one ARP request per second, so attempts to reach a
+/// stopped VM starve the others.
 const LONE_PATIENCE: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// Longer than any pause that a VM recovers from by itself; then its connections with the host are over.
+/// The TCP timeout, longer than any pause from which a VM recovers by itself.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The first of the dynamic ports of RFC 6335, which end at 65535.
 const FIRST_DYNAMIC_PORT: u16 = 49152;
-/// The gateway's card: locally administered, and no VM's.
+/// The gateway's locally administered MAC address, which no VM uses.
 pub(crate) const CARD: EthernetAddress = EthernetAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xff]);
 
-/// What a waiting caller must watch a descriptor for.
+/// A file descriptor and the poll events to wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Interest<'a> {
     pub(crate) fd: BorrowedFd<'a>,
@@ -56,15 +56,15 @@ struct OutsideListener {
     listening: Vec<SocketHandle>,
 }
 
-/// A way from the host to whichever of `guests` answers.
+/// A port forward from the host to any of `guests`.
 #[derive(Debug)]
 struct Forward {
     listener: TcpListener,
-    /// The one that answered last comes first.
+    /// The VM that last accepted a connection comes first.
     guests: Vec<SocketAddrV4>,
 }
 
-/// A host's connection that has not found its VM yet.
+/// A host connection that no VM has accepted yet.
 #[derive(Debug)]
 struct PendingConnection {
     handle: SocketHandle,
@@ -86,9 +86,9 @@ pub(crate) struct Gateway {
     names: Vec<(String, Ipv4Addr)>,
     dns_socket: SocketHandle,
     time_socket: SocketHandle,
-    /// From the host's time to the one that is told; without it questions are not answered.
+    /// The offset of the served time from the host's; `None` disables SNTP replies.
     time_offset_milliseconds: Option<i64>,
-    /// What is added to that for single machines.
+    /// Additional time offsets for individual machines.
     skews_milliseconds: BTreeMap<MacAddress, i64>,
     answers_names: bool,
     relay: Option<Relay>,
@@ -96,7 +96,7 @@ pub(crate) struct Gateway {
     forwards: Vec<Forward>,
     dials: Vec<PendingConnection>,
     flows: Vec<Flow>,
-    /// Sockets that are done with; each is kept for the one poll that sends its last segment or reset.
+    /// Closed sockets, kept for one more poll to send their last segment or reset.
     over: Vec<SocketHandle>,
     next_id: u16,
 }
@@ -130,7 +130,7 @@ impl Gateway {
                 name: port.name.clone(),
             })
             .collect();
-        // VMs that were thawed have connections with a gateway of before; new ones shall not look like those.
+        // Randomize ports, so that new connections do not collide with those a restored VM had with a previous gateway.
         let [first, second, ..] = config.seed.to_le_bytes();
         let outside = config
             .outside
@@ -158,7 +158,7 @@ impl Gateway {
         }
     }
 
-    /// A port of 127.0.0.1 (`host_port`, or any free one for 0) that leads to the first of `guests` that answers.
+    /// Forwards `host_port` on 127.0.0.1 (0 for any free port) to the first of `guests` that accepts.
     pub(crate) fn forward(
         &mut self,
         host_port: u16,
@@ -171,7 +171,7 @@ impl Gateway {
         Ok(address)
     }
 
-    /// Changes the leases; forwards go on to the machine that they led to.
+    /// Replaces the leases. Port forwards follow their machines.
     pub(crate) fn lease_anew(&mut self, leases: Vec<dhcp::Lease>) {
         for guest in self.forwards.iter_mut().flat_map(|forward| &mut forward.guests) {
             let owner = self.dhcp.leases().iter().find(|it| it.address == *guest.ip());
@@ -183,22 +183,22 @@ impl Gateway {
         self.dhcp.lease_anew(leases);
     }
 
-    /// Tells another time from now on, so many milliseconds from the host's, or none.
+    /// Sets the offset of the served time; `None` disables SNTP replies.
     pub(crate) fn set_time(&mut self, offset_milliseconds: Option<i64>) {
         self.time_offset_milliseconds = offset_milliseconds;
     }
 
-    /// Tells one machine a time that is so many milliseconds from that of the others.
+    /// Sets an additional time offset for one machine.
     pub(crate) fn set_skew(&mut self, machine: MacAddress, milliseconds: i64) {
         self.skews_milliseconds.insert(machine, milliseconds);
     }
 
-    /// Whether questions for names are answered.
+    /// Enables or disables DNS replies.
     pub(crate) fn set_names(&mut self, answers: bool) {
         self.answers_names = answers;
     }
 
-    /// A frame that the fabric brings.
+    /// Accepts a frame from the switch.
     pub(crate) fn receive(&mut self, now: Duration, mut frame: Vec<u8>) {
         if let Some(relay) = &mut self.relay
             && relay.receive(instant(now), &frame, self.answers_names)
@@ -211,7 +211,7 @@ impl Gateway {
         self.wire.arriving.push_back(frame);
     }
 
-    /// Does all that can be done now; what must leave is appended to `frames`.
+    /// Does all non-blocking work and appends outgoing frames to `frames`.
     pub(crate) fn turn(&mut self, now: Duration, frames: &mut Vec<Vec<u8>>) {
         let now = instant(now);
         self.accept_from_host(now);
@@ -241,7 +241,7 @@ impl Gateway {
         }
     }
 
-    /// How long nothing needs to be done if no descriptor becomes ready and no frame comes.
+    /// The time until the next timer expires.
     pub(crate) fn idle_for(&mut self, now: Duration) -> Option<Duration> {
         let now = instant(now);
         let stack: Option<Duration> = self.interface.poll_delay(now, &self.sockets).map(Into::into);
@@ -265,7 +265,7 @@ impl Gateway {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.dhcp_socket);
         while let Ok((request, _)) = socket.recv() {
             if let Some(reply) = self.dhcp.answer(request) {
-                // A full queue loses the reply; the client asks again.
+                // A full queue drops the reply, and the client retries.
                 let _ = socket.send_slice(&reply, (Ipv4Addr::BROADCAST, 68));
             }
         }
@@ -301,7 +301,7 @@ impl Gateway {
         }
     }
 
-    /// Every named port always has sockets that listen, as many as connections may come between two turns.
+    /// Replenishes the listening sockets of each exposed host port, enough for the connections between two polls.
     fn keep_listening(&mut self) {
         let address = self.dhcp.gateway;
         for outside in &mut self.outside {
@@ -328,7 +328,7 @@ impl Gateway {
                 }
                 match connect_host(outside.port.target) {
                     Ok(host) => flows.push(Flow::new(*handle, host)),
-                    // Nothing listens there: the VM sees the reset that it would see from the host itself.
+                    // The host port is closed, so send the VM a reset.
                     Err(_) => {
                         socket.abort();
                         over.push(*handle);
@@ -352,7 +352,7 @@ impl Gateway {
         }
     }
 
-    /// Calls the first of `guests`; without any the host's connection ends.
+    /// Connects to the first of `guests`, or closes the host connection if none is left.
     fn dial_next(
         &mut self,
         now: Instant,
@@ -382,7 +382,7 @@ impl Gateway {
         }
     }
 
-    /// Joins the hosts whose VM has answered, and calls the next VM for those whose has refused or stays silent.
+    /// Starts relaying accepted connections, and tries the next VM after a refusal or timeout.
     fn dial(&mut self, now: Instant) {
         for dial in std::mem::take(&mut self.dials) {
             let socket = self.sockets.get_mut::<tcp::Socket<'_>>(dial.handle);
@@ -423,14 +423,14 @@ pub(crate) fn tcp_socket() -> tcp::Socket<'static> {
     let mut socket = tcp::Socket::new(buffer(), buffer());
     // Interactive streams (exec, watch) matter more here than a full segment.
     socket.set_nagle_enabled(false);
-    // A VM that lost its power answers nothing; whoever waits for it on the host must not wait for ever.
+    // Detect a powered-off VM, so that host clients do not wait forever.
     socket.set_keep_alive(Some(KEEP_ALIVE.into()));
     socket.set_timeout(Some(SILENCE_MAX.into()));
     socket
 }
 
 fn connect_host(target: SocketAddr) -> io::Result<TcpStream> {
-    // The targets are the host's own ports, so this answers at once, either way.
+    // The target is a local port, so this succeeds or fails immediately.
     let host = TcpStream::connect_timeout(&target, Duration::from_secs(1))?;
     host.set_nonblocking(true)?;
     host.set_nodelay(true)?;

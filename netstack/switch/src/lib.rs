@@ -1,16 +1,17 @@
-//! The QEMU rig's network: a userspace Ethernet switch, and the gateway behind it.
+//! The network of a local QEMU cluster: a userspace Ethernet switch and its gateway.
 //!
-//! Every VM's network card is a pair of unix datagram sockets, one Ethernet frame per datagram, so no root, no bridge and no
-//! tap device are needed, and a VM or the switch may restart without the other noticing more than lost frames. One thread
-//! runs everything: [`fabric`] decides where a frame goes (and which link condition it meets), [`capture`] keeps what passed,
-//! [`router`] joins subnets, translates addresses and advertises IPv6, [`gateway`] is the one host on the LAN that is not a VM. The gateway leases addresses, answers names, tells the time, gives
-//! the VMs access to host ports that the rig names, and gives the host access to the VMs' ports on 127.0.0.1.
+//! Each VM's NIC is a pair of Unix datagram sockets with one frame per datagram. This needs no root, bridge or tap device, and either side
+//! can restart at the cost of lost frames. One thread runs everything:
 //!
-//! Deliberately elsewhere: starting QEMU (`podium-qemu-tests`), and any packet of a pod on a real machine: the kernel moves
-//! those.
+//! - [`fabric`] switches frames and injects link faults.
+//! - [`capture`] records traffic.
+//! - [`router`] provides subnets, NAT and IPv6 router advertisements.
+//! - [`gateway`] serves DHCP, DNS and SNTP, exposes selected host ports to VMs, and forwards ports of 127.0.0.1 to VMs.
 //!
-//! Invariants: a frame never leaves by the port it came in; without [`Outbound`] the gateway reaches no host port that was not
-//! named; no flow is relayed to a link-local or cloud metadata address; all host-side listeners are on 127.0.0.1.
+//! `podium-local-cluster` starts QEMU. Real machines do not use this crate.
+//!
+//! Invariants: a frame never leaves by its ingress port; without [`Outbound`] only configured host ports are reachable; no flow is relayed
+//! to a link-local or cloud metadata address; all host-side listeners are on 127.0.0.1.
 
 pub mod capture;
 mod dhcp;
@@ -39,7 +40,7 @@ use std::path::PathBuf;
 pub struct MacAddress(pub [u8; 6]);
 
 impl MacAddress {
-    /// The address of the rig's `index`-th VM: locally administered, the same in every rig.
+    /// The locally administered address of VM `index`, the same in every local cluster.
     #[must_use]
     pub fn of_vm(index: u16) -> Self {
         let [high, low] = index.to_be_bytes();
@@ -57,7 +58,7 @@ impl std::fmt::Display for MacAddress {
 /// One VM's connection to the switch.
 #[derive(Clone, Debug)]
 pub struct PortConfig {
-    /// The card's address; frames are switched by what a port really sends, this names the lease.
+    /// The MAC address that identifies the lease. Switching uses learned addresses instead.
     pub mac: MacAddress,
     /// The address that DHCP leases to `mac`. Its /24 is the subnet that the port is on.
     pub address: Ipv4Addr,
@@ -74,25 +75,24 @@ pub struct PortConfig {
 pub struct OutsidePort {
     /// The port on the gateway's address.
     pub port: u16,
-    /// Where it leads on the host.
+    /// The destination on the host.
     pub target: SocketAddr,
 }
 
-/// What a switch is made from. Its subnets are /24 of the gateway's /16.
+/// The switch configuration. Each subnet is a /24 within the gateway's /16.
 #[derive(Clone, Debug)]
 pub struct SwitchConfig {
     /// The gateway's address; its /24 is the LAN.
     pub gateway: Ipv4Addr,
     /// One entry per VM.
     pub ports: Vec<PortConfig>,
-    /// What the router does, beside joining the ports' subnets.
     pub routing: Routing,
-    /// What the VMs may reach on the host.
+    /// The host ports exposed to VMs.
     pub outside: Vec<OutsidePort>,
     /// Names that the gateway's DNS answers, lower case, without a trailing dot.
     pub names: Vec<(String, Ipv4Addr)>,
     /// Outbound TCP, UDP and DNS through the host. Without it the VMs are isolated, and other names do not exist.
     pub outbound: Option<Outbound>,
-    /// Decides which frames bad links lose, duplicate and hold back, so that a failing run can be repeated.
+    /// The seed for random link faults, which makes failures reproducible.
     pub seed: u64,
 }

@@ -1,12 +1,10 @@
-//! A VM's end of the switch: unix datagram sockets that talk to QEMU's `dgram` network backend.
+//! A switch port: Unix datagram sockets for QEMU's `dgram` network backend.
 //!
-//! There is one for each direction. The sending one is connected, because only then does the kernel say when the other end has
-//! room again; the receiving one is not, because a connected socket takes datagrams of its peer only (unix(7)), and a VM that
-//! is switched off and on again comes back as another peer.
+//! The sending socket is connected, because only then does the kernel report writability. The receiving socket is not, because a restarted
+//! VM is a new peer and a connected socket would reject it (unix(7)).
 //!
-//! The kernel queues only a handful of datagrams per unix socket (`net.unix.max_dgram_qlen`, 10 by default), far fewer than a
-//! network card's ring, so frames that QEMU has not yet read wait here, up to a bound: past it the newest frame is lost, as on
-//! any full queue.
+//! The kernel queues few datagrams per socket (`net.unix.max_dgram_qlen`, 10 by default), so the port keeps its own bounded backlog with
+//! tail drop.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +48,7 @@ impl Port {
         })
     }
 
-    /// One frame from the VM, if one waits. An unplugged VM (QEMU ended) reads as silence.
+    /// Returns the next frame from the VM, or `None` if there is none or QEMU has exited.
     pub(crate) fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         let length = self.receiving.recv(buffer).ok()?;
         buffer.get(..length)
@@ -65,7 +63,7 @@ impl Port {
         self.flush();
     }
 
-    /// Sends what the kernel takes now; the rest stays for when the socket is writable.
+    /// Sends queued frames until the socket would block.
     pub(crate) fn flush(&mut self) {
         while let Some(frame) = self.backlog.pop_front() {
             match self.try_send(&frame) {
@@ -75,7 +73,7 @@ impl Port {
                     return;
                 }
                 Err(_) => {
-                    // QEMU is not there (yet, or any more): a cable with nothing at its end loses every frame.
+                    // QEMU is not running, so drop all queued frames.
                     self.connected = false;
                     self.dropped += 1 + self.backlog.len() as u64;
                     self.backlog.clear();
@@ -84,12 +82,12 @@ impl Port {
         }
     }
 
-    /// Readable when a frame waits.
+    /// The descriptor to poll for incoming frames.
     pub(crate) fn arriving(&self) -> BorrowedFd<'_> {
         self.receiving.as_fd()
     }
 
-    /// Writable when [`Port::flush`] can go on, if there is anything to send.
+    /// The descriptor to poll before [`Port::flush`], if frames are queued.
     pub(crate) fn leaving(&self) -> Option<BorrowedFd<'_>> {
         (!self.backlog.is_empty()).then(|| self.sending.as_fd())
     }
@@ -97,7 +95,7 @@ impl Port {
     fn try_send(&mut self, frame: &[u8]) -> io::Result<()> {
         if self.connected {
             match self.sending.send(frame) {
-                // That QEMU has ended; another one may be there by now.
+                // QEMU has exited, but a new instance may be running.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 sent => return sent.map(|_| ()),
             }
@@ -116,7 +114,7 @@ mod tests {
     use crate::MacAddress;
 
     #[test]
-    fn a_vm_that_was_switched_off_and_on_is_heard_before_anything_was_sent_to_it() {
+    fn restarted_vm_can_send_before_it_receives() {
         let folder = tempfile::tempdir().expect("a folder");
         let config = PortConfig {
             mac: MacAddress::of_vm(0),
@@ -132,7 +130,7 @@ mod tests {
             guest.send_to(word, &config.switch_path).expect("the switch takes it");
             assert_eq!(port.receive(&mut [0; 64]), Some(&word[..]));
             port.send(b"answer".to_vec());
-            // As QEMU ends: the path stays, the socket does not.
+            // When QEMU exits, the socket closes but its path remains.
         }
         assert_eq!(port.dropped, 0);
     }

@@ -1,14 +1,13 @@
-//! The rig's router: it joins subnets, hides some behind NAT, and advertises IPv6.
+//! I/O-free router of a local cluster: subnets, NAT and IPv6 router advertisements.
 //!
 //! ```text
-//!  subnet 0   10.77.0.0/24   fd77::/64         the gateway is here, and hears DHCP from everywhere
+//!  subnet 0   10.77.0.0/24   fd77::/64         holds the gateway, which receives DHCP from all subnets
 //!  subnet N   10.77.N.0/24   fd77:0:0:N::/64   the router is 10.77.N.254, fd77:0:0:N::1 and fe80::1
-//!  behind NAT seen as 192.0.2.N, no IPv6       but the gateway sees machines as they are, so that a test can reach them
+//!  behind NAT seen as 192.0.2.N, no IPv6       gateway traffic is not translated, so that tests can reach the machines
 //! ```
 //!
-//! Pure: a frame and the time in, frames out. It knows the subnets and nothing else: a packet for a pod's or a Service's address is lost
-//! here, as at any router that nobody has told of them. Where an address is, it learns by ARP and neighbour discovery (RFC 826, 4861),
-//! unasked announcements included. Its default route for addresses outside the rig is the gateway.
+//! Like a real router, it has no routes to pod or Service addresses and drops such packets. It learns neighbours by ARP and NDP (RFC 826,
+//! 4861), including gratuitous announcements. Its default route is the gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,39 +25,36 @@ mod nat;
 
 use nat::Nat;
 
-/// The last number of the router's address on every subnet.
+/// The last octet of the router's address on every subnet.
 const LAST_NUMBER: u8 = 254;
-/// A machine that begins to listen late, or is thawed, does not ask.
+/// Advertisements are periodic, because a late or restored VM sends no solicitation.
 const ADVERTISEMENT_PERIOD: Duration = Duration::from_secs(10);
-/// A VM that invents addresses must not grow the table without end.
+/// The neighbour table limit, which guards against a VM that floods addresses.
 const NEIGHBOURS_MAX: usize = 4096;
 const EVERYBODY: MacAddress = MacAddress([0xff; 6]);
-/// Those of DHCP's servers and clients.
 const DHCP_PORTS: [u16; 2] = [67, 68];
 
-/// What the router does beside joining subnets.
+/// The router's optional features.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routing {
-    /// Whether it has IPv6.
     pub ipv6: bool,
-    /// The subnets behind NAT, by the third number of their addresses.
+    /// The subnets behind NAT, by their third octet.
     pub translated: BTreeSet<u8>,
 }
 
-/// A frame that the router sends, and by which port.
+/// A frame from the router and its egress port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Its own question or answer.
+    /// A frame that the router originates.
     Own(PortId, Vec<u8>),
-    /// What it has received, passed on.
+    /// A forwarded frame.
     Passed(PortId, Vec<u8>),
 }
 
-/// See the module.
 #[derive(Debug)]
 pub struct Router {
     gateway: Ipv4Addr,
-    /// Of each port; the gateway's is the last.
+    /// The subnet of each port; the last is the gateway's.
     subnets: Vec<u8>,
     routing: Routing,
     neighbours: BTreeMap<IpAddr, (PortId, MacAddress)>,
@@ -66,7 +62,7 @@ pub struct Router {
     advertisement_due: Duration,
 }
 
-/// Who has sent a frame.
+/// The origin of a received frame.
 #[derive(Clone, Copy, Debug)]
 struct Sender {
     port: PortId,
@@ -74,7 +70,7 @@ struct Sender {
     subnet: u8,
 }
 
-/// The router's address on the subnet of this one.
+/// The router's address on the subnet of `address`.
 pub(crate) fn beside(address: Ipv4Addr) -> Ipv4Addr {
     let [a, b, subnet, _] = address.octets();
     Ipv4Addr::new(a, b, subnet, LAST_NUMBER)
@@ -86,10 +82,10 @@ pub(crate) fn has_subnets(config: &SwitchConfig) -> bool {
 }
 
 impl Router {
-    /// The router's card on every subnet: locally administered, and no VM's.
+    /// The router's locally administered MAC address on every subnet, which no VM uses.
     pub const CARD: MacAddress = MacAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xfe]);
 
-    /// The router of a switch; none if it would have nothing to do.
+    /// Creates the router, or returns `None` if the configuration needs none.
     #[must_use]
     pub fn of(config: &SwitchConfig) -> Option<Self> {
         let addresses = config.ports.iter().map(|port| port.address).chain([config.gateway]);
@@ -103,14 +99,14 @@ impl Router {
         })
     }
 
-    /// Whether a frame of one port is on the wire of another.
+    /// Returns whether a frame may pass between two ports at layer 2.
     #[must_use]
     pub fn lets_hear(&self, from: PortId, to: PortId, frame: &[u8]) -> bool {
         let with_gateway = [from.0, to.0].contains(&(self.subnets.len() - 1));
         self.subnets.get(from.0) == self.subnets.get(to.0) || (with_gateway && is_dhcp_call(frame))
     }
 
-    /// Hears a frame that came in by a port, for whomever it is.
+    /// Processes a frame from a port, whatever its destination MAC address.
     pub fn receive(&mut self, now: Duration, port: PortId, frame: &[u8]) -> Vec<Output> {
         let (Ok(frame), Some(&subnet)) =
             (EthernetFrame::new_checked(frame), self.subnets.get(port.0))
@@ -142,7 +138,7 @@ impl Router {
         listening.map(|(port, subnet)| (PortId(port), ipv6::advertisement(*subnet))).collect()
     }
 
-    /// When [`Router::advertise`] has something to say next.
+    /// The next time at which [`Router::advertise`] is due.
     #[must_use]
     pub fn next_advertisement(&self) -> Option<Duration> {
         self.routing.ipv6.then_some(self.advertisement_due)
@@ -199,7 +195,7 @@ impl Router {
         }
     }
 
-    /// Sends a packet to who has this address, or asks who that is; then the packet is lost, and its sender tries again.
+    /// Forwards a packet. If the neighbour is unknown, solicits it and drops the packet, which the sender retransmits.
     fn pass_on(&self, destination: IpAddr, packet: &[u8]) -> Option<Vec<Output>> {
         let subnet = self.subnet_of(destination)?;
         if let Some(&(port, card)) = self.neighbours.get(&destination) {
@@ -247,7 +243,7 @@ fn is_in_prefix(address: Ipv6Addr, subnet: u8) -> bool {
     address.segments()[..4] == ipv6::prefix(subnet).segments()[..4]
 }
 
-/// What a relay would carry: DHCP for everybody.
+/// Returns whether the frame is a DHCP broadcast, which a relay would forward.
 fn is_dhcp_call(frame: &[u8]) -> bool {
     let port = || {
         let frame = EthernetFrame::new_checked(frame).ok()?;
@@ -273,7 +269,7 @@ fn arp_frame(operation: ArpOperation, own: Ipv4Addr, other: (MacAddress, Ipv4Add
     frame(other.0, EthernetProtocol::Arp, &packet)
 }
 
-/// A frame of the router.
+/// Builds a frame with the router's source address.
 fn frame(to: MacAddress, protocol: EthernetProtocol, packet: &[u8]) -> Vec<u8> {
     [&to.0[..], &Router::CARD.0, &u16::from(protocol).to_be_bytes(), packet].concat()
 }

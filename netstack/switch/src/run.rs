@@ -1,4 +1,4 @@
-//! The switch's thread: waits for frames, connections and time, and hands them to the fabric and the gateway.
+//! The virtual switch's event loop thread and its control handle.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -21,16 +21,14 @@ use crate::{MacAddress, PortConfig, SwitchConfig};
 
 /// The largest datagram that QEMU sends: a full-sized frame of a card with offloads on.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024 + 64;
-/// Frames taken from one port before the others get their turn.
+/// The number of frames read from one port before the next is served.
 const BURST: usize = 64;
 
-/// Why a switch could not do what was asked.
+/// A failure to start or control the switch.
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
-    /// A VM's socket could not be made; the path is in the message.
     #[error("bind the switch's socket {}", .0.display())]
     Bind(std::path::PathBuf, #[source] io::Error),
-    /// The gateway could not start.
     #[error("start the gateway")]
     Gateway(#[source] io::Error),
     /// A port-forward's host port is taken, or may not be used.
@@ -41,7 +39,7 @@ pub enum SwitchError {
     Stopped,
 }
 
-/// What the switch has moved and lost since it started.
+/// Frame counters since the switch started.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Frames delivered to VMs and the gateway.
@@ -112,25 +110,18 @@ impl Switch {
         self.gateway_port
     }
 
-    /// What has passed so far.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Opens 127.0.0.1:`host_port` (0: any free port) as a way to `guest`, and returns the address.
-    ///
-    /// # Errors
-    /// The port is taken, or the switch has stopped.
+    /// Forwards 127.0.0.1:`host_port` (0 for any free port) to `guest`, and returns the bound address.
     pub fn forward(&self, host_port: u16, guest: SocketAddrV4) -> Result<SocketAddr, SwitchError> {
         self.forward_to_any(host_port, vec![guest])
     }
 
-    /// [`Self::forward`], to whichever of `guests` takes the connection: the one that took the last one is asked first, and
-    /// the next when it refuses or stays silent.
-    ///
-    /// # Errors
-    /// The port is taken, or the switch has stopped.
+    /// Like [`Self::forward`], with failover between `guests`. The VM that last accepted is tried first, and the next after a refusal or
+    /// timeout.
     pub fn forward_to_any(
         &self,
         host_port: u16,
@@ -142,10 +133,7 @@ impl Switch {
         bound.map_err(|error| SwitchError::Forward(host_port, error))
     }
 
-    /// Sets what happens to frames from one port to another, in that direction only.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Sets the faults of one directed link.
     pub fn set_condition(
         &self,
         from: PortId,
@@ -155,43 +143,27 @@ impl Switch {
         self.order(Command::Condition(from, to, condition))
     }
 
-    /// Changes whom DHCP gives which address and name. Forwards follow their machine; a machine learns of it at its next boot.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Replaces the DHCP leases. A machine gets its new lease at its next boot, and port forwards follow it.
     pub fn lease(&self, leases: Vec<Lease>) -> Result<(), SwitchError> {
         self.order(Command::Lease(leases))
     }
 
-    /// Changes the time that the gateway tells by SNTP: so many milliseconds more (or less) than the host's, which is what it
-    /// tells at first; `None`: it does not answer.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Sets the offset of the SNTP time from the host's, initially zero. `None` disables replies.
     pub fn set_time(&self, offset_milliseconds: Option<i64>) -> Result<(), SwitchError> {
         self.order(Command::Time(offset_milliseconds))
     }
 
-    /// Has the gateway tell one machine a time that is so many milliseconds from what it tells the others.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Sets an additional SNTP time offset for one machine.
     pub fn set_skew(&self, machine: MacAddress, milliseconds: i64) -> Result<(), SwitchError> {
         self.order(Command::Skew(machine, milliseconds))
     }
 
-    /// Whether the gateway answers questions for names, as it does at first, or says nothing.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Enables or disables the gateway's DNS replies, which are initially enabled.
     pub fn set_names(&self, answers: bool) -> Result<(), SwitchError> {
         self.order(Command::Names(answers))
     }
 
-    /// Captures what passes between two of `ports` from now on, until the capture is dropped.
-    ///
-    /// # Errors
-    /// The switch has stopped.
+    /// Captures traffic between any two of `ports` until the capture is dropped.
     pub fn capture(&self, ports: impl IntoIterator<Item = PortId>) -> Result<Capture, SwitchError> {
         let (recorder, capture) = Recorder::new(ports.into_iter().collect(), self.started);
         self.order(Command::Record(recorder))?;
@@ -254,7 +226,7 @@ impl Worker {
         }
     }
 
-    /// `false`: stop.
+    /// Handles pending commands. Returns `false` if the thread must stop.
     fn obey(&mut self) -> bool {
         let mut byte = [0; 1];
         while self.woken.recv(&mut byte).is_ok() {}
@@ -305,7 +277,7 @@ impl Worker {
         self.counters.dropped.store(dropped, Ordering::Relaxed);
     }
 
-    /// Until something can be done: a frame, a connection, room to write, an order, or a time that has come.
+    /// Waits for a frame, a connection, a writable socket, a command or a timer.
     fn wait(&mut self) {
         let now = self.started.elapsed();
         let release = self.fabric.next_release().map(|due| due.saturating_sub(now));
@@ -324,7 +296,7 @@ impl Worker {
                 fds.push(PollFd::from_borrowed_fd(interest.fd, flags));
             }
         }
-        // An interrupted wait is a short wait.
+        // An interrupted poll only wakes the loop early.
         let _ = poll(&mut fds, timeout.as_ref());
     }
 }

@@ -1,28 +1,25 @@
-//! The gateway's time server (SNTPv4, RFC 4330): 48 bytes in, 48 bytes back.
-//!
-//! Pure: a question and the time in, the answer out. The time is the host's, or what a test wants it to be.
+//! I/O-free SNTPv4 server (RFC 4330) of the local cluster's gateway. It serves the host's time with an offset that tests can set.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Where clients ask.
 pub(crate) const PORT: u16 = 123;
 const PACKET_BYTES: usize = 48;
 /// Between NTP's epoch (1900) and Unix's (1970).
 const EPOCH_SECONDS: u64 = 2_208_988_800;
 const MODE_CLIENT: u8 = 3;
 const MODE_SERVER: u8 = 4;
-/// A clock of its own, which asks nobody else.
+/// A primary reference clock.
 const STRATUM: u8 = 1;
 const REFERENCE: [u8; 4] = *b"LOCL";
 
-/// The host's time, and so many milliseconds more or less.
+/// The host's Unix time plus an offset.
 pub(crate) fn time(offset_milliseconds: i64) -> Duration {
     let host = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let offset = Duration::from_millis(offset_milliseconds.unsigned_abs());
     if offset_milliseconds < 0 { host.saturating_sub(offset) } else { host + offset }
 }
 
-/// The answer to a client's question at `now`, since 1970; `None` if it is no question.
+/// Builds the reply for the Unix time `now`. Returns `None` unless the packet is a client request.
 pub(crate) fn answer(question: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES]> {
     let [first, _, poll, ..] = *question.get(..PACKET_BYTES)? else { return None };
     if first & 0b111 != MODE_CLIENT {
@@ -32,7 +29,7 @@ pub(crate) fn answer(question: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES
     let mut packet = [0; PACKET_BYTES];
     packet[..3].copy_from_slice(&[version | MODE_SERVER, STRATUM, poll]);
     packet[12..16].copy_from_slice(&REFERENCE);
-    // Reference, originate, receive, transmit: the second is the client's own number.
+    // The reference, originate, receive and transmit timestamps. Originate echoes the client's value.
     let now = timestamp(now);
     packet[16..24].copy_from_slice(&now);
     packet[24..32].copy_from_slice(&question[40..48]);
@@ -41,7 +38,7 @@ pub(crate) fn answer(question: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES
     Some(packet)
 }
 
-/// NTP's 32.32 seconds; they begin anew in 2036.
+/// Encodes an NTP 32.32 timestamp, which wraps in 2036.
 fn timestamp(since_1970: Duration) -> [u8; 8] {
     let seconds = since_1970.as_secs().wrapping_add(EPOCH_SECONDS) << 32;
     let fraction = (u64::from(since_1970.subsec_nanos()) << 32) / 1_000_000_000;
@@ -60,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_answered_with_its_own_number_and_the_time() {
+    fn reply_echoes_the_nonce_and_carries_the_time() {
         let now = Duration::from_millis(1_700_000_000_500);
         let answer = answer(&question(), now).expect("an answer");
         assert_eq!(answer[0], 0b00_100_100);
@@ -71,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_is_not_answered() {
+    fn non_client_packets_are_ignored() {
         let mut other = question();
         other[0] = 0b00_100_100;
         assert_eq!(answer(&other, Duration::ZERO), None);
@@ -79,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_may_set_the_clock_ahead_or_back() {
+    fn time_offset_can_be_positive_or_negative() {
         let day = 86_400_000;
         let apart = time(day).saturating_sub(time(-day)).as_secs();
         assert!((2 * 86_400 - 60..=2 * 86_400).contains(&apart), "{apart}");

@@ -1,4 +1,4 @@
-//! The switch as a VM sees it: a smoltcp host on the other end of a port's sockets.
+//! Switch tests with a smoltcp host in place of a VM.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
@@ -57,8 +57,7 @@ impl TxToken for TxFrame<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         let mut frame = vec![0; length];
         let result = write(&mut frame);
-        // The kernel queues ten frames; QEMU keeps the next until there is room, and so does this card. What the kernel
-        // does not take for another reason is a lost frame; TCP repairs it.
+        // The kernel queues ten frames. Like QEMU, retry while the queue is full. Other errors drop the frame, and TCP retransmits.
         let full = |sent: &std::io::Result<usize>| {
             sent.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
         };
@@ -160,7 +159,7 @@ impl Guest {
             assert_eq!(config.router, Some(GATEWAY));
             self.interface.routes_mut().add_default_ipv4_route(GATEWAY).expect("a route");
         }
-        // The card has no descriptor that smoltcp waits for; give the switch's thread the processor.
+        // smoltcp has no descriptor to wait on, so yield to the switch thread.
         std::thread::yield_now();
     }
 
@@ -290,7 +289,7 @@ fn assert_echoes(guest: &mut Guest, destination: SocketAddrV4) {
 }
 
 #[test]
-fn a_port_that_nobody_named_is_refused() {
+fn unexposed_host_port_is_refused() {
     let mut guest = Guest::boot(vec![echo_server()]);
     let handle = guest.tcp();
     let Guest { interface, sockets, .. } = &mut guest;
@@ -300,7 +299,7 @@ fn a_port_that_nobody_named_is_refused() {
 }
 
 #[test]
-fn a_named_port_where_nothing_listens_ends_the_connection() {
+fn exposed_port_without_listener_closes_the_connection() {
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen");
     let target = free.local_addr().expect("its address");
     drop(free);
@@ -338,7 +337,7 @@ fn the_host_reaches_a_vm_by_a_forward() {
 }
 
 #[test]
-fn a_vm_resolves_the_rigs_names() {
+fn vm_resolves_local_cluster_names() {
     let mut guest = Guest::boot(Vec::new());
     let buffer = || udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 4], vec![0; 2048]);
     let mut socket = udp::Socket::new(buffer(), buffer());
@@ -363,7 +362,7 @@ fn a_vm_resolves_the_rigs_names() {
 }
 
 #[test]
-fn a_vm_is_told_the_rigs_time() {
+fn vm_receives_the_configured_time() {
     const DAY: u64 = 86_400;
     let mut guest = Guest::boot(Vec::new());
     guest.switch.set_time(Some(90_000_000)).expect("another time");
@@ -388,7 +387,7 @@ fn a_vm_is_told_the_rigs_time() {
 }
 
 #[test]
-fn a_cut_link_carries_nothing_until_it_is_mended() {
+fn cut_link_drops_traffic_until_healed() {
     let mut guest = Guest::boot(vec![echo_server()]);
     let cut = podium_switch::LinkCondition { cut: true, ..Default::default() };
     let gateway = guest.switch.gateway_port();
@@ -406,7 +405,7 @@ fn a_cut_link_carries_nothing_until_it_is_mended() {
 }
 
 #[test]
-fn a_machine_with_a_new_address_is_found_by_its_old_forward() {
+fn port_forward_follows_a_changed_address() {
     let mut guest = Guest::boot(Vec::new());
     let forward = guest.switch.forward(0, SocketAddrV4::new(ADDRESS, 6443)).expect("a forward");
     let elsewhere = Ipv4Addr::new(10, 77, 0, 50);
@@ -414,7 +413,7 @@ fn a_machine_with_a_new_address_is_found_by_its_old_forward() {
     guest.switch.lease(vec![lease]).expect("new leases");
     guest.leased = None;
     let dhcp = guest.dhcp;
-    // As a machine that boots again.
+    // Simulate a reboot.
     guest.sockets.get_mut::<dhcpv4::Socket<'_>>(dhcp).reset();
     guest.until("a new lease", |guest| guest.leased == Some(elsewhere));
     let handle = guest.tcp();
@@ -425,7 +424,7 @@ fn a_machine_with_a_new_address_is_found_by_its_old_forward() {
 }
 
 #[test]
-fn a_capture_shows_what_passes_between_its_ports() {
+fn capture_records_traffic_between_its_ports() {
     let mut guest = Guest::boot(vec![echo_server()]);
     let gateway = guest.switch.gateway_port();
     let capture = guest.switch.capture([PortId(0), gateway]).expect("a capture");
@@ -448,9 +447,9 @@ fn a_capture_shows_what_passes_between_its_ports() {
 }
 
 #[test]
-fn a_forward_to_any_passes_over_machines_that_do_not_answer() {
+fn port_forward_skips_unreachable_machines() {
     let mut guest = Guest::boot(Vec::new());
-    // Nobody has the first address; the second refuses that port.
+    // The first address is unassigned, and the second has a closed port.
     let silent = SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, 99), 6443);
     let guests = vec![silent, SocketAddrV4::new(ADDRESS, 1), SocketAddrV4::new(ADDRESS, 6443)];
     let forward = guest.switch.forward_to_any(0, guests).expect("a forward");
@@ -462,7 +461,7 @@ fn a_forward_to_any_passes_over_machines_that_do_not_answer() {
 }
 
 #[test]
-fn a_forward_whose_machines_all_stay_silent_hangs_up() {
+fn port_forward_closes_when_no_machine_responds() {
     let guest = Guest::boot(Vec::new());
     let silent = |last| SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, last), 6443);
     let guests = vec![silent(98), silent(99)];

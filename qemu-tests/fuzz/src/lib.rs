@@ -1,9 +1,9 @@
-//! Every parser of ours that reads bytes from outside: each takes any bytes, and may neither panic, nor hang, nor fill the memory.
+//! Fuzz targets for Podium's parsers of untrusted input. None may panic, hang or exhaust memory.
 //!
-//! `make campaign ONLY=fuzz` gives them to libFuzzer, one after the other. The unit test takes a short look at each, so that none is
-//! forgotten. What was found becomes a seed ([`seeds`]), and so a test.
+//! `make campaign ONLY=fuzz` runs them under libFuzzer in turn, and the unit test runs each briefly. Inputs that found a bug are added to
+//! [`seeds`] as regression tests.
 //!
-//! Elsewhere: what others have written and fuzz themselves (TLS, HTTP, WebSocket, DNS), and frames that serde derives the reader of.
+//! Not covered: third-party parsers with their own fuzzing (TLS, HTTP, WebSocket, DNS), and serde-derived decoders.
 
 mod seeds;
 
@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use podium_init::protocol;
 
-/// The machine that asks for an address.
+/// MAC address of the DHCP client.
 pub(crate) const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// A parser.
+/// A fuzz target.
 pub struct Target {
-    /// What it reads.
+    /// The name of the input format.
     pub name: &'static str,
-    /// Lets it read.
+    /// Runs the parser.
     pub read: fn(&[u8]),
-    /// What it understands.
+    /// Returns the seed corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// All of them, in the order in which a campaign takes them.
+/// All fuzz targets, in campaign order.
 pub const TARGETS: [Target; 21] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
@@ -57,7 +57,7 @@ pub const TARGETS: [Target; 21] = [
     },
 ];
 
-/// What asks a node for something to boot.
+/// Fuzzes network boot requests from firmware.
 fn firmware(bytes: &[u8]) {
     use podium_link::pxe::{Port, answer};
     for port in [Port::Dhcp, Port::BootService] {
@@ -65,7 +65,7 @@ fn firmware(bytes: &[u8]) {
     }
 }
 
-/// What a router says by BGP.
+/// Fuzzes BGP messages from a router.
 fn router(bytes: &[u8]) {
     let mut session = seeds::session();
     if session.hear(bytes, Duration::ZERO).is_ok() {
@@ -75,7 +75,7 @@ fn router(bytes: &[u8]) {
     }
 }
 
-/// What a visitor asks the gateway for. A backend that makes the normal form of it once more reads the same.
+/// Fuzzes the gateway's path normalization, which must be idempotent.
 fn path(bytes: &[u8]) {
     use podium_gateway::path::normal;
     if let Some(once) = std::str::from_utf8(bytes).ok().and_then(normal) {
@@ -83,7 +83,7 @@ fn path(bytes: &[u8]) {
     }
 }
 
-/// A request by TFTP, whose last bytes are heard once more.
+/// Fuzzes a TFTP request, and reuses its last bytes as the next packet.
 fn file(bytes: &[u8]) {
     if let Some(mut transfer) = podium_link::tftp::Transfer::requested(bytes, 1 << 20) {
         let _ = (transfer.due(), bytes.last_chunk::<4>().map(|last| transfer.hear(last)));
@@ -94,7 +94,7 @@ fn lease(bytes: &[u8]) {
     let _ = podium_link::dhcp::message::decode(MAC, bytes);
 }
 
-/// An answer to the question of which it has the number.
+/// Fuzzes an SNTP response that matches the pending request.
 fn time(bytes: &[u8]) {
     let Some(number) = bytes.get(24..32).and_then(|bytes| bytes.try_into().ok()) else { return };
     let question = podium_link::sntp::SntpRequest::new(u64::from_be_bytes(number));
@@ -102,7 +102,7 @@ fn time(bytes: &[u8]) {
 }
 
 fn layer(bytes: &[u8]) {
-    // In memory, where there is such a place: a disk would be what takes the time.
+    // Prefer tmpfs, because disk I/O would dominate the run time.
     let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     podium_images::fuzz::layer(bytes, folder.expect("a folder").path());
 }
@@ -111,12 +111,12 @@ fn config(bytes: &[u8]) {
     let _ = std::str::from_utf8(bytes).map(podium_init::config::decode);
 }
 
-/// What somebody offers to a machine as its next version.
+/// Fuzzes an OS image that is uploaded for an upgrade.
 fn os_image(bytes: &[u8]) {
     let _ = podium_init::os_image::Manifest::read(bytes);
 }
 
-/// What a `node` that was taken over says to process 1.
+/// Fuzzes requests from a compromised `node` to PID 1.
 fn request(bytes: &[u8]) {
     let mut inbox = protocol::frame::FrameBuffer::default();
     inbox.push(bytes);
@@ -130,17 +130,17 @@ mod tests {
 
     use super::*;
 
-    /// A place, and what happens there: bytes are taken away, changed or put in.
+    /// Generates a mutation: a position at which bytes are deleted, changed or inserted.
     fn damage() -> impl Strategy<Value = (Index, u8, u8)> {
         (any::<Index>(), 0..3_u8, any::<u8>())
     }
 
     proptest! {
-        // Blind, and far fewer than libFuzzer tries: they find a parser that does not bear the obvious.
+        // Few, unguided cases, which catch only obvious crashes.
         #![proptest_config(ProptestConfig::with_cases(200))]
 
         #[test]
-        fn no_parser_minds_what_it_reads(seed: Index, damages in proptest::collection::vec(damage(), 0..4)) {
+        fn parsers_survive_mutated_seeds(seed: Index, damages in proptest::collection::vec(damage(), 0..4)) {
             for target in TARGETS {
                 let seeds = (target.seeds)();
                 let mut bytes = seed.get(&seeds).clone();

@@ -1,5 +1,4 @@
-//! libFuzzer's program for one of the parsers: `PODIUM_FUZZ` is its number, beyond the last one from the first again, and
-//! `PODIUM_FUZZ_SEEDS` the folder from which the fuzzer is told to begin.
+//! libFuzzer entry point. `PODIUM_FUZZ` selects the target by index, modulo their number, and `PODIUM_FUZZ_SEEDS` is the corpus directory.
 
 #![no_main]
 
@@ -11,7 +10,7 @@ use podium_fuzz::{TARGETS, Target};
 
 static TARGET: OnceLock<&Target> = OnceLock::new();
 
-/// Chooses the parser, and writes down what it understands.
+/// Selects the target and writes its seed corpus.
 fn begin() {
     let setting = |name: &str| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
     let number: usize = setting("PODIUM_FUZZ").parse().expect("a number");
@@ -20,7 +19,7 @@ fn begin() {
     for (number, seed) in (target.seeds)().into_iter().enumerate() {
         std::fs::write(Path::new(&folder).join(number.to_string()), seed).expect("a seed");
     }
-    println!("the parser of: {}", target.name);
+    println!("fuzz target: {}", target.name);
 }
 
 fuzz_target!(init: begin(), |bytes: &[u8]| {

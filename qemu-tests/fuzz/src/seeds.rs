@@ -1,4 +1,4 @@
-//! Bytes that the parsers understand, from which a fuzzer goes on; and such as one of them once did not bear.
+//! Seed corpora for the fuzz targets: valid inputs and regression cases.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::MAC;
 const DEPLOYMENT: &[u8] = include_bytes!(
     "../../../orchestrator/api/server/tests/server/clients/kubectl-create-deployment.pb"
 );
-/// More than there are kinds: the first byte chooses one, and the object fits only its own.
+/// Upper bound on the number of kinds. The first input byte selects the kind, and the object decodes only as its own.
 const KINDS: u8 = 80;
 
 pub(crate) fn objects() -> Vec<Vec<u8>> {
@@ -28,7 +28,7 @@ pub(crate) fn objects() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// One within a system, so that it takes what it says itself.
+/// An iBGP session, so that it accepts its own messages.
 pub(crate) fn session() -> Session {
     let id = Ipv4Addr::new(192, 0, 2, 1);
     let peer = Peer { address: (id, 179).into(), asn: 1, local_asn: 1, id, hold_seconds: 9 };
@@ -76,17 +76,17 @@ pub(crate) fn addresses() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A ping, and two bytes of a stream.
+/// A SPDY ping and a two-byte data frame.
 pub(crate) fn spdy() -> Vec<Vec<u8>> {
     vec![b"\x80\x03\0\x06\0\0\0\x04\0\0\0\x01\0\0\0\x01\x01\0\0\x02hi".to_vec()]
 }
 
-/// A link, a comment, and an element in which nothing is a tag.
+/// HTML with a link, a comment and a raw-text element.
 pub(crate) fn pages() -> Vec<Vec<u8>> {
     vec![b"<a title='x' href=\"/a\"><!-- > --><img src=/b><script>a < b</script>".to_vec()]
 }
 
-/// The first variant of what is said, in postcard.
+/// The first variant of a discovery announcement, in postcard.
 pub(crate) fn announcements() -> Vec<Vec<u8>> {
     vec![[&[0][..], &[7; 32], b"\x01\0\x0a\0\0\x01\xac\x32"].concat()]
 }
@@ -96,12 +96,12 @@ pub(crate) fn openings() -> Vec<Vec<u8>> {
     vec![[&b"\x24\0\0\0\0\x02n1"[..], &[7; 32]].concat()]
 }
 
-/// What a client asks, sent back to it as if it were an answer.
+/// A DHCP request rewritten to look like a reply.
 pub(crate) fn leases() -> Vec<Vec<u8>> {
     let server = Ipv4Addr::new(10, 0, 0, 1);
     let kind = Kind::Request { server, address: Ipv4Addr::new(10, 0, 0, 2) };
     let mut frame = broadcast(MAC, Some("n1"), &Outgoing { transaction: 1, seconds: 0, kind });
-    // Behind the headers of Ethernet and IPv4 are the ports, then UDP's length and sum, then who speaks (RFC 2131).
+    // After the Ethernet and IPv4 headers come the UDP ports, length and checksum, then the DHCP op field (RFC 2131).
     frame[34..38].copy_from_slice(&[0, 67, 0, 68]);
     frame[42] = 2;
     vec![frame]
@@ -116,7 +116,7 @@ pub(crate) fn files() -> Vec<Vec<u8>> {
     vec![b"\0\x01podium.efi\0octet\0tsize\x000\0blksize\x001468\0windowsize\x004\0".to_vec()]
 }
 
-/// An answer of a server with a good clock (RFC 5905).
+/// A response from a synchronized NTP server (RFC 5905).
 pub(crate) fn times() -> Vec<Vec<u8>> {
     let mut packet = vec![0; 48];
     packet[..2].copy_from_slice(&[0x24, 1]);
@@ -134,7 +134,7 @@ pub(crate) fn manifests() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A folder, a file, a link that leads out, and a whiteout.
+/// A layer with a directory, a file, an escaping link and a whiteout.
 pub(crate) fn layers() -> Vec<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, kind, link) in [
@@ -170,7 +170,7 @@ pub(crate) fn requests() -> Vec<Vec<u8>> {
     vec![frame.expect("a small frame")]
 }
 
-/// A program for UEFI with one section (Microsoft's "PE Format").
+/// A UEFI executable with one section (Microsoft's "PE Format").
 pub(crate) fn os_images() -> Vec<Vec<u8>> {
     let text = b"version=0.2.0\narchitecture=amd64\nconfig=1\nstore=2\ndrivers=nvme virtio_blk\n";
     let mut image = vec![0; 0x200];
@@ -190,7 +190,7 @@ pub(crate) fn os_images() -> Vec<Vec<u8>> {
     vec![[&image[..], text].concat()]
 }
 
-/// The smallest FAT32 there is, up to the folder of slots, which is empty ("FAT32 File System Specification").
+/// The smallest FAT32 file system, up to its empty boot slot directory ("FAT32 File System Specification").
 pub(crate) fn slots() -> Vec<Vec<u8>> {
     const TABLE_SECTORS: u32 = 512;
     const CLUSTERS: u32 = 65_525;
@@ -198,13 +198,13 @@ pub(crate) fn slots() -> Vec<Vec<u8>> {
     let sectors = (1 + TABLE_SECTORS + CLUSTERS).to_le_bytes();
     let (table, root) = (512, (1 + TABLE_SECTORS as usize) * 512);
     for (at, bytes) in [
-        // Bytes in a sector, sectors in a cluster, sectors before the table, copies of it.
+        // Bytes per sector, sectors per cluster, reserved sectors, number of FATs.
         (11, &[0, 2, 1, 1, 0, 1][..]),
         (32, &sectors),
         (36, &TABLE_SECTORS.to_le_bytes()),
         (44, &[2]),
         (510, &[0x55, 0xaa]),
-        // Clusters 2 and 3 are the last of a folder each.
+        // Clusters 2 and 3 each end a directory's chain.
         (table + 8, &[0xff, 0xff, 0xff, 0x0f, 0xff, 0xff, 0xff, 0x0f]),
         (root, b"EFI        \x10"),
         (root + 26, &[3]),

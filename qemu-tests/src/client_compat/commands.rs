@@ -1,12 +1,12 @@
-//! What people type in their first hour, in the order in which it makes sense, and what they see. `NS` is the client's namespace,
-//! `NODE` the machine, `./` this folder. A kind that is new is a few more lines.
+//! Common kubectl and Helm commands in execution order, with their expected output. `NS` stands for the client's namespace, `NODE` for the
+//! node and `./` for the fixture directory.
 
-/// A command, and words that it prints. After it, what it has done is there.
+/// A command and a substring of its expected output. Later commands see its effects.
 pub type Command = (&'static str, &'static str);
 
-/// What is said to kubectl.
+/// The kubectl commands.
 pub const KUBECTL: &[Command] = &[
-    // Who is there, and what it knows.
+    // Version and discovery.
     ("version", "Server Version: v1."),
     ("cluster-info", "Kubernetes control plane"),
     ("api-versions", "apps/v1"),
@@ -18,7 +18,7 @@ pub const KUBECTL: &[Command] = &[
     ("auth can-i --list", "*.*"),
     ("get nodes -o wide", "Ready"),
     ("describe node NODE", "Allocatable"),
-    // Things by their kind.
+    // Imperative creation.
     ("create namespace NS", "created"),
     ("create configmap settings --from-literal=color=blue", "created"),
     ("create secret generic password --from-literal=password=hush", "created"),
@@ -40,7 +40,7 @@ pub const KUBECTL: &[Command] = &[
     ("create deployment other --image=busybox --replicas=1 -- sleep 1000000", "created"),
     ("create service clusterip other --tcp=80:8080", "created"),
     ("create service nodeport outside --tcp=80:8080", "created"),
-    // Things from files.
+    // Manifests.
     ("apply -f ./web.yaml", "deployment.apps/web created\nservice/web created\n"),
     ("apply -f ./web.yaml", "deployment.apps/web unchanged\nservice/web unchanged\n"),
     (
@@ -51,7 +51,7 @@ pub const KUBECTL: &[Command] = &[
     ("rollout status deployment/web --timeout=300s", "successfully rolled out"),
     ("wait --for=condition=Available deployment/other --timeout=300s", "condition met"),
     ("create poddisruptionbudget web --selector=app=web --max-unavailable=1", "created"),
-    // Looking.
+    // Reads.
     ("get all", "deployment.apps/web"),
     ("get pods -A", "web-"),
     ("get pods -o wide --show-labels --sort-by=.metadata.name", "app=web"),
@@ -76,7 +76,7 @@ pub const KUBECTL: &[Command] = &[
     ("logs deployment/web --tail=5", ""),
     ("logs -l app=web --prefix", ""),
     ("exec deployment/web -- cat /etc/hosts", "Kubernetes-managed"),
-    // Changing.
+    // Updates.
     ("label configmap settings tier=front", "labeled"),
     ("annotate configmap settings note=seen", "annotated"),
     ("edit configmap settings", "edited"),
@@ -104,7 +104,7 @@ pub const KUBECTL: &[Command] = &[
     // One pod.
     ("run shell --image=busybox --image-pull-policy=IfNotPresent -- sleep 1000000", "created"),
     ("expose pod shell --port=80 --name=shell", "exposed"),
-    // It ends when it has heard everything: of what ends before a client attaches, clients lose some or print it twice.
+    // The container waits for EOF, because clients lose or duplicate the output of one that exits before they attach.
     (
         "run once --image=busybox --image-pull-policy=IfNotPresent --restart=Never --rm -i --quiet --pod-running-timeout=300s -- cat",
         "targetPort: 8080",
@@ -112,13 +112,13 @@ pub const KUBECTL: &[Command] = &[
     ("wait --for=condition=Ready pod/shell --timeout=300s", "condition met"),
     ("cp ./web.yaml shell:/tmp/web.yaml", ""),
     ("exec shell -- tail -n 1 /tmp/web.yaml", "targetPort"),
-    // The machine.
+    // Node commands.
     ("taint node NODE NS=seen:PreferNoSchedule", "tainted"),
     ("taint node NODE NS-", "untainted"),
     ("cordon NODE", "cordoned"),
     ("drain NODE --force --delete-emptydir-data --dry-run=server --timeout=300s", "drained"),
     ("uncordon NODE", "uncordoned"),
-    // The end.
+    // Cleanup.
     ("delete pod shell --grace-period=1", "deleted"),
     ("replace -f ./web.yaml", "deployment.apps/web replaced"),
     ("replace --force -f ./web.yaml", "deployment.apps/web replaced"),
@@ -130,8 +130,7 @@ pub const KUBECTL: &[Command] = &[
     ("delete namespace NS --timeout=300s", "deleted"),
 ];
 
-/// What is said to helm, of the chart in this folder: it has pods that run before it, looks up what is there, and tests itself. Helm 4
-/// applies on the server, helm 3 sends patches.
+/// The Helm commands. The test chart has hooks, a lookup and a test. Helm 4 uses server-side apply, and Helm 3 sends patches.
 pub const HELM: &[Command] = &[
     ("install web ./chart --wait --timeout=300s", "STATUS: deployed"),
     ("status web", "STATUS: deployed"),

@@ -1,4 +1,4 @@
-//! Commands of kubectl that go on until they are ended: they listen, and lead whoever connects into the cluster.
+//! Long-running kubectl commands that listen locally: `port-forward` and `proxy`.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use anyhow::Context as _;
 
 use crate::tools::Tool;
 
-/// A command that has said where it listens. Dropping it ends it.
+/// A kubectl process that has printed its listen address. It is killed on drop.
 #[derive(Debug)]
 pub struct ListeningCommand {
     child: Child,
@@ -16,10 +16,7 @@ pub struct ListeningCommand {
 }
 
 impl ListeningCommand {
-    /// `kubectl port-forward` from some port of this machine.
-    ///
-    /// # Errors
-    /// It cannot be started.
+    /// Starts `kubectl port-forward` on a free local port.
     pub fn port_forward(
         kubectl: &Tool,
         namespace: &str,
@@ -30,10 +27,7 @@ impl ListeningCommand {
         Self::start(kubectl.command(&["--namespace", namespace, "port-forward", target, &port]))
     }
 
-    /// `kubectl proxy` at this place: `--port=0`, or a socket.
-    ///
-    /// # Errors
-    /// It cannot be started.
+    /// Starts `kubectl proxy` with this listen flag: `--port=0` or a Unix socket.
     pub fn proxy(kubectl: &Tool, place: &str) -> anyhow::Result<Self> {
         Self::start(kubectl.command(&["proxy", place]))
     }
@@ -41,20 +35,17 @@ impl ListeningCommand {
     fn start(mut command: Command) -> anyhow::Result<Self> {
         let child = command.stdout(Stdio::piped()).spawn()?;
         let mut listening = Self { child, said: String::new() };
-        // It stays open: kubectl says on it who comes.
+        // Keep stdout open, because kubectl logs each connection to it.
         let output = listening.child.stdout.as_mut().context("no output")?;
         BufReader::new(output).read_line(&mut listening.said)?;
         Ok(listening)
     }
 
-    /// Where it listens: "Forwarding from 127.0.0.1:PORT -> 8080", "Starting to serve on 127.0.0.1:PORT".
-    ///
-    /// # Errors
-    /// It does not say so.
+    /// Parses the address from "Forwarding from 127.0.0.1:PORT -> 8080" or "Starting to serve on 127.0.0.1:PORT".
     pub fn address(&self) -> anyhow::Result<SocketAddr> {
         let words = self.said.split_whitespace();
         let address = words.filter_map(|word| word.parse().ok()).next();
-        address.with_context(|| format!("it does not listen: {:?}", self.said))
+        address.with_context(|| format!("kubectl printed no listen address: {:?}", self.said))
     }
 }
 

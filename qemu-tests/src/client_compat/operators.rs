@@ -1,4 +1,4 @@
-//! Operators that are made with the frameworks that people use, as container images.
+//! Container images of test operators built with kopf and kube-rs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,11 +9,7 @@ use podium_local_cluster::registry::content::{self, Image};
 use super::files;
 use super::libraries::{fetch, made_with_kube, wheel};
 
-/// `kopf` and `kube`. Each is started as `/operator NAMESPACE`, and for each ConfigMap there that has a `wish` keeps its annotation
-/// `granted` equal to that.
-///
-/// # Errors
-/// A framework cannot be had.
+/// Builds the images `kopf` and `kube`. Each runs as `/operator NAMESPACE` and copies every ConfigMap's `wish` to its annotation `granted`.
 pub fn operators(cache: &Path) -> anyhow::Result<[Image; 2]> {
     let libraries = wheels(&cache.join("operator-kopf"), "kopf")?;
     let kopf = content::python(cache, "library/kopf")?
@@ -24,14 +20,11 @@ pub fn operators(cache: &Path) -> anyhow::Result<[Image; 2]> {
     Ok([kopf, kube])
 }
 
-/// The folder, once it has a package of PyPI with all that it needs, for an image of [`content::python`].
-///
-/// # Errors
-/// It cannot be had.
+/// Installs a PyPI package and its dependencies into `folder`, for an image of [`content::python`].
 pub fn wheels(folder: &Path, package: &str) -> anyhow::Result<PathBuf> {
     fetch(folder, |fresh| {
         wheel(fresh, package)?;
-        // Files of an image have no dates, and compiling at each start takes an emulated machine minutes.
+        // Image files have no modification times, and compiling at each start would take minutes under emulation.
         let mut compile = Command::new("python3");
         compile.args(["-m", "compileall", "-qf", "--invalidation-mode=unchecked-hash"]).arg(fresh);
         debian::run(compile).map(drop)
@@ -39,10 +32,7 @@ pub fn wheels(folder: &Path, package: &str) -> anyhow::Result<PathBuf> {
     Ok(folder.to_owned())
 }
 
-/// `kettles`, which brings a kind of its own and webhooks: `kube/src/bin/kettles`. It is started as `/operator VERSION`.
-///
-/// # Errors
-/// It cannot be built.
+/// Builds the image of `kube/src/bin/kettles`, an operator with a CRD and webhooks. It runs as `/operator VERSION`.
 pub fn kettles(cache: &Path) -> anyhow::Result<Image> {
     content::labelled(cache, "library/kettles", "kettles")?
         .with("operator", &made_with_kube(cache, "kettles")?)

@@ -1,7 +1,7 @@
-//! Somebody who types a page's commands into bash, one after the other, and believes what it promises.
+//! Runs the shell commands of a documentation page in bash and checks their documented output.
 //!
-//! A cluster takes its time, so a command of which something is promised is asked again until that is so. Others have one try.
-//! What is exported counts to the end of the page, and so long goes on what ends with `&`.
+//! Commands with expected output are retried until it matches; the others run once. Exported variables and background commands (`&`) last
+//! until the end of the page.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -16,25 +16,23 @@ use podium_tidy::steps::{self, Step};
 
 use crate::scenario::PATIENCE;
 
-/// Asking takes the processors of those who are waited for.
+/// Retry interval. Faster polling would take CPU time from the cluster.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Where commands are typed.
+/// The environment in which a page's commands run.
 #[derive(Debug)]
 pub struct DocRunner {
-    /// The folder that he is in.
+    /// The working directory.
     pub folder: PathBuf,
-    /// What is in his environment at the top of each page, beside this process's.
+    /// Additional environment variables at the start of each page.
     pub environment: Vec<(&'static str, OsString)>,
-    /// For how long he asks again.
+    /// The retry timeout.
     pub patience: Duration,
 }
 
 impl DocRunner {
-    /// Runs the blocks of a page that are to be run, and tells each command that has kept its promise, with the time that it took.
-    ///
-    /// # Errors
-    /// The first that has not, with what it printed.
+    /// Runs a page's runnable blocks and reports each successful command with its duration. Stops at the first failure, whose output is in
+    /// the error.
     pub fn follow(
         &self,
         page: &DocPage,
@@ -60,12 +58,12 @@ impl DocRunner {
     }
 }
 
-/// One page's.
+/// The shell state of one page.
 struct Shell<'a> {
     reader: &'a DocRunner,
-    /// What one command leaves to the next.
+    /// File that passes exported variables to the next command.
     exported: PathBuf,
-    /// What the last one printed. It is no pipe, which a process that stays would keep open.
+    /// File with the last command's output. A background process would keep a pipe open.
     printed: PathBuf,
 }
 
@@ -91,7 +89,7 @@ impl Shell<'_> {
         step.judge(status.success(), &printed)
     }
 
-    /// Starts a program that stays.
+    /// Starts a background command.
     fn leave(&self, command: &str) -> anyhow::Result<Child> {
         let mut command = self.bash(&format!("exec {command}"));
         command.stdout(Stdio::null());
@@ -114,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    /// How many commands have kept their promise, and why the next has not.
+    /// Returns the number of successful commands and the first error.
     fn follow(block: &str, patience: Duration) -> (usize, Option<String>) {
         let folder = tempfile::tempdir().expect("a folder");
         let environment = vec![("GIVEN", "given".into())];
@@ -127,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_followed_as_a_person_would() {
+    fn runner_handles_exports_heredocs_and_background_jobs() {
         let block = "\
 export NAME=anna   # for later
 cat > file <<END
@@ -145,7 +143,7 @@ cat nothing
     }
 
     #[test]
-    fn a_page_ends_at_the_first_promise_that_is_broken() {
+    fn runner_stops_at_first_unmet_expectation() {
         for (block, words) in [
             ("false | cat", "it fails"),
             ("echo one\n# prints: two", "it does not print \"two\""),

@@ -1,4 +1,4 @@
-//! Histories that are and are not linearizable, and random ones of a register that is.
+//! Tests of the linearizability checker with handwritten and random histories.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn history(rows: &[(usize, Action, u64, Option<u64>)]) -> Vec<Operation> {
 use Action::{Read, Write};
 
 #[test]
-fn one_after_the_other_is_fine() {
+fn sequential_history_is_linearizable() {
     let rows = [
         (0, Read(0), 0, Some(1)),
         (0, Write(1), 2, Some(3)),
@@ -34,7 +34,7 @@ fn one_after_the_other_is_fine() {
 }
 
 #[test]
-fn a_stale_read_is_found() {
+fn stale_read_is_detected() {
     let rows = [(0, Write(1), 0, Some(1)), (0, Write(2), 2, Some(3)), (1, Read(1), 4, Some(5))];
     let violation = check(&history(&rows)).expect_err("a stale read");
     assert_eq!((violation.register, violation.explained), (0, 2));
@@ -42,18 +42,18 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn lost_write_is_detected() {
     let rows = [(0, Write(1), 0, Some(1)), (1, Read(0), 2, Some(3))];
     assert!(check(&history(&rows)).is_err());
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_found() {
+fn read_of_unwritten_value_is_detected() {
     assert!(check(&history(&[(0, Read(9), 0, Some(1))])).is_err());
 }
 
 #[test]
-fn what_was_read_is_not_unread_later() {
+fn non_monotonic_reads_are_detected() {
     // The write overlaps both reads: either value is right, but not the new one first and then the old one.
     let back =
         [(0, Write(1), 0, Some(100)), (1, Read(1), 10, Some(20)), (2, Read(0), 30, Some(40))];
@@ -64,7 +64,7 @@ fn what_was_read_is_not_unread_later() {
 }
 
 #[test]
-fn writes_that_overlap_may_come_in_either_order() {
+fn concurrent_writes_linearize_in_either_order() {
     for last in [1, 2] {
         let rows =
             [(0, Write(1), 0, Some(10)), (1, Write(2), 5, Some(15)), (2, Read(last), 20, Some(30))];
@@ -80,7 +80,7 @@ fn writes_that_overlap_may_come_in_either_order() {
 }
 
 #[test]
-fn an_unanswered_write_may_have_happened_or_not() {
+fn unanswered_write_may_or_may_not_take_effect() {
     let lost = [(0, Write(1), 0, None), (1, Read(0), 10, Some(20))];
     assert_eq!(check(&history(&lost)), Ok(()));
     let late = [(0, Write(1), 0, None), (1, Read(0), 10, Some(20)), (1, Read(1), 30, Some(40))];
@@ -92,7 +92,7 @@ fn an_unanswered_write_may_have_happened_or_not() {
 }
 
 #[test]
-fn registers_do_not_explain_each_other() {
+fn registers_are_checked_independently() {
     let mut rows = history(&[(0, Write(1), 0, Some(1)), (1, Read(1), 2, Some(3))]);
     rows[1].register = 1;
     assert_eq!(check(&rows).expect_err("nobody wrote it").register, 1);
@@ -100,12 +100,12 @@ fn registers_do_not_explain_each_other() {
 
 #[test]
 #[should_panic(expected = "written twice")]
-fn clients_that_write_a_value_twice_are_refused() {
+fn duplicate_written_value_panics() {
     let _ = check(&history(&[(0, Write(1), 0, Some(1)), (0, Write(1), 2, Some(3))]));
 }
 
 #[test]
-fn the_longest_gap_is_between_answers_of_writes() {
+fn longest_gap_measures_write_acknowledgements() {
     let rows = [
         (0, Write(1), 0, Some(10)),
         (0, Read(1), 10, Some(500)),
@@ -117,7 +117,7 @@ fn the_longest_gap_is_between_answers_of_writes() {
     assert_eq!(longest_gap(&[]), Duration::ZERO);
 }
 
-/// Runs clients against a register that does each operation at one instant between call and answer.
+/// Generates a history from an atomic register.
 fn simulate(seed: u64, clients: usize, operations: usize) -> Vec<Operation> {
     let mut dice = seed;
     let mut roll = move |sides: u64| {
@@ -137,7 +137,7 @@ fn simulate(seed: u64, clients: usize, operations: usize) -> Vec<Operation> {
             now = answered + 1 + roll(10);
             value += 1;
             let written = (roll(2) == 0).then_some(value);
-            // A client whose write is never answered goes on with its next.
+            // A client continues after an unanswered write.
             let known = written.is_none() || roll(20) != 0;
             plans.push((effect, client, called, known.then_some(answered), written));
         }
@@ -155,11 +155,11 @@ fn simulate(seed: u64, clients: usize, operations: usize) -> Vec<Operation> {
 }
 
 #[test]
-fn a_true_register_passes_and_a_spoiled_history_does_not() {
+fn atomic_history_passes_and_corrupted_history_fails() {
     for seed in 0..200 {
         let good = simulate(seed, 5, 40);
         assert_eq!(check(&good), Ok(()), "seed {seed}");
-        // A read of something long overwritten: the first value, read at the very end.
+        // Add a stale read of the first value at the very end.
         let mut spoiled = good.clone();
         let first = spoiled.iter().find_map(|it| match it.action {
             Write(value) if it.answered.is_some() => Some(value),
@@ -179,6 +179,6 @@ fn a_true_register_passes_and_a_spoiled_history_does_not() {
 }
 
 #[test]
-fn a_long_history_is_checked_in_good_time() {
+fn checker_handles_long_history() {
     assert_eq!(check(&simulate(7, 6, 2_000)), Ok(()));
 }

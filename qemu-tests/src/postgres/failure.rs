@@ -1,4 +1,4 @@
-//! The ways in which the database loses its machine, and gets it back.
+//! Failure injection and recovery for the database's machine.
 
 use std::time::Instant;
 
@@ -11,25 +11,22 @@ use super::{CLAIM, Database};
 use crate::scenario::Rig;
 use crate::suite;
 
-/// What happens to the machine of the database.
+/// A kind of failure of the database's machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineFault {
-    /// It reaches no other machine. The writer still reaches it.
+    /// A partition from all other machines. The writer can still connect.
     Cable,
-    /// Its processors stop, and go on when another has taken over.
+    /// A pause that ends after another machine has taken over.
     Pause,
-    /// Its power goes, and with it what a volatile cache of its disk holds.
+    /// Power loss, including the volatile disk cache.
     Power,
-    /// The same for all machines with a copy, at once. They are switched on again: nobody else could go on.
+    /// Simultaneous power loss of all replicas' machines, which are then powered on again.
     AllCopies,
 }
 
 impl Database {
-    /// Has it happen while the writer writes, waits until transactions are acknowledged again, says how long that took, and verifies.
-    /// Gives the machine that was lost, for [`Self::mend`].
-    ///
-    /// # Errors
-    /// The database does not come back, has lost rows, or is there twice.
+    /// Injects the failure under load, waits for recovery, prints its duration and verifies the data. Returns the failed machine, for
+    /// [`Self::mend`]. Fails on data loss or split brain.
     pub fn lose(&self, rig: &mut Rig, loss: MachineFault, chance: &mut Rng) -> anyhow::Result<u16> {
         let copies = rig.wait_for_copies(CLAIM)?.in_sync;
         let lost = self.serving(rig)?;
@@ -49,7 +46,11 @@ impl Database {
             let told = self.writer.acknowledged_since(since);
             let first =
                 told.into_iter().find(|it| it.machine != lost || loss == MachineFault::AllCopies);
-            ensure!(first.is_some(), "the machines say {:?}", self.writer.complaints());
+            ensure!(
+                first.is_some(),
+                "no write was acknowledged; connection errors: {:?}",
+                self.writer.complaints()
+            );
             Ok(first)
         })?;
         let (from, to) = (machine_name(lost), machine_name(first.machine));
@@ -63,10 +64,7 @@ impl Database {
         Ok(lost)
     }
 
-    /// Gives the machine back, and waits until it could have the database again. Whatever it acknowledges meanwhile is verified too.
-    ///
-    /// # Errors
-    /// It does not come back, its copy does not catch up, or rows are missing.
+    /// Restores the machine and waits until it can host the database again. Also verifies any writes that it acknowledges meanwhile.
     pub fn mend(&self, rig: &mut Rig, loss: MachineFault, lost: u16) -> anyhow::Result<()> {
         match loss {
             MachineFault::Cable => rig.cluster.change_links(&LinkFault::Heal(None))?,
@@ -80,10 +78,7 @@ impl Database {
         Ok(())
     }
 
-    /// Cuts the power of these machines at once, and the writer's connections to them.
-    ///
-    /// # Errors
-    /// As of [`Rig::cut_power_amid_writes`].
+    /// Cuts the power of these machines at once, and closes the writer's connections to them.
     pub fn cut_power(
         &self,
         rig: &mut Rig,

@@ -1,4 +1,4 @@
-//! Debian's PostgreSQL as a container image, with a data folder that is made on the host: `initdb` takes an emulated machine minutes.
+//! Container image of Debian's PostgreSQL. The data directory is initialized on the host, because `initdb` takes minutes under emulation.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,16 +13,16 @@ use podium_local_cluster::registry::content::{self, Image};
 const PROGRAMS: &str = "usr/lib/postgresql/15/bin";
 const LIBRARIES: [&str; 2] = ["lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];
 const NOBODY: u32 = 65_534;
-/// 30 MB of tables for languages, which a database of the locale C never looks at.
+/// 30 MB of ICU locale data, which the C locale does not use.
 const ICU_DATA: &str = "libicudata.so.72";
 
-/// The server and `initdb`, and all that they load but the C library: on the host they run with the host's.
+/// The server, `initdb` and their libraries, except libc: on the host they use the host's.
 const PACKAGES: &str = "postgresql-15 libaudit1 libcap-ng0 libcap2 libcom-err2 libffi8 libgcc-s1 libgcrypt20 libgmp10 libgnutls30 \
     libgpg-error0 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 libkeyutils1 libkrb5-3 libkrb5support0 libldap-2.5-0 \
     liblz4-1 liblzma5 libnettle8 libp11-kit0 libpam0g libpq5 libsasl2-2 libssl3 libstdc++6 libsystemd0 libtasn1-6 libunistring2 libxml2 \
     libzstd1 zlib1g";
 
-/// Small, and as careful with its data as it is by default. After a crash it syncs the file system once, not each file.
+/// Settings for a small server with default durability. Crash recovery syncs the file system once instead of each file.
 const SETTINGS: &str = "
 listen_addresses = '*'
 unix_socket_directories = ''
@@ -35,7 +35,7 @@ jit = off
 recovery_init_sync_method = syncfs
 ";
 
-/// One database is enough, and each is 300 files.
+/// Initial SQL. It keeps a single database, because each has 300 files.
 const FIRST_WORDS: &str = "\
 create table entries (number bigint primary key, filler text)
 alter database template0 is_template false
@@ -43,7 +43,7 @@ drop database template0
 drop database postgres
 ";
 
-/// busybox, the server, and the data folder as `/seed.tar`.
+/// Builds an image with busybox, the server, and the data directory as `/seed.tar`.
 pub(super) fn build(cache: &Path) -> anyhow::Result<Image> {
     let packages: Vec<&str> = PACKAGES.split_whitespace().collect();
     let tree = debian::unpack(cache, "postgres", &packages)?.canonicalize()?;
@@ -72,7 +72,7 @@ pub(super) fn build(cache: &Path) -> anyhow::Result<Image> {
         let Some((name, found)) = line.trim().split_once(" => ") else { continue };
         let file = match name {
             ICU_DATA => made.join(ICU_DATA),
-            // The loader is named by its path.
+            // The dynamic loader is listed by absolute path.
             _ if name.starts_with('/') => continue,
             _ => Path::new(found.rsplit_once(" (").context("no address")?.0).canonicalize()?,
         };
@@ -85,7 +85,7 @@ fn folders(tree: &Path) -> impl Iterator<Item = PathBuf> {
     LIBRARIES.into_iter().map(|folder| tree.join(folder))
 }
 
-/// A library in the place of [`ICU_DATA`], as ICU itself has one for programs without tables.
+/// Builds an empty replacement for [`ICU_DATA`], like ICU's own stub library.
 fn empty_tables(made: &Path) -> anyhow::Result<()> {
     let source = made.join("empty.c");
     fs::write(&source, "const char icudt72_dat[64] = {0};\n")?;
@@ -101,7 +101,7 @@ fn seed(tree: &Path, made: &Path) -> anyhow::Result<()> {
     let program = |name: &str| {
         let mut command = Command::new(tree.join(PROGRAMS).join(name));
         command.env_clear().env("LD_LIBRARY_PATH", &libraries).current_dir(work.path());
-        // Neither runs as root.
+        // Neither `initdb` nor the server runs as root.
         if rustix::process::geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }

@@ -1,4 +1,4 @@
-//! As much of PostgreSQL's protocol (version 3, simple queries) as a writer needs that is trusted without a password.
+//! Minimal PostgreSQL client: protocol version 3, simple queries and trust authentication.
 
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -9,10 +9,9 @@ use anyhow::{Context as _, bail};
 use crate::scenario::PATIENCE;
 
 const VERSION: u32 = 3 << 16;
-/// A server that runs has started a process for a client by then, also an emulated one.
+/// Time for a running server to start a backend, even under emulation.
 const SIGN_IN_LIMIT: Duration = Duration::from_secs(15);
 
-/// To one server.
 pub(super) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
@@ -22,12 +21,12 @@ impl Connection {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// By which another thread ends it.
+    /// Returns a handle with which another thread can close the connection.
     pub(super) fn handle(&self) -> anyhow::Result<TcpStream> {
         Ok(self.0.get_ref().try_clone()?)
     }
 
-    /// From then on an answer is waited for as long as anything: one that comes late counts.
+    /// Completes the startup handshake. Later responses get the full test timeout, because late acknowledgements count too.
     pub(super) fn sign_in(mut self) -> anyhow::Result<Self> {
         self.0.get_ref().set_read_timeout(Some(SIGN_IN_LIMIT))?;
         let names = b"user\0postgres\0database\0template1\0\0";
@@ -36,7 +35,7 @@ impl Connection {
         Ok(self)
     }
 
-    /// Runs one statement as a transaction, and gives the rows of its one column when the server has said that it is committed.
+    /// Runs a statement as a transaction, and returns its single-column rows after the commit.
     pub(super) fn query(&mut self, statement: &str) -> anyhow::Result<Vec<String>> {
         self.exchange(b"Q", &[statement.as_bytes(), b"\0"].concat())
     }
@@ -54,7 +53,7 @@ impl Connection {
             match kind {
                 b'Z' => return Ok(rows),
                 b'E' => bail!("{}", String::from_utf8_lossy(&body).replace('\0', " ")),
-                // The number of columns and the length of the first stand before it.
+                // Skip the column count and the first column's length.
                 b'D' => rows.push(String::from_utf8(body.get(6..).context("no column")?.to_vec())?),
                 _ => {}
             }

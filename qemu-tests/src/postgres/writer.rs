@@ -1,4 +1,4 @@
-//! A thread for each machine that inserts numbered rows, one transaction after the other, whenever a database answers there.
+//! Write load for PostgreSQL: one thread per machine inserts numbered rows whenever a database responds there.
 
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use super::protocol::Connection;
 
-/// A pause behind each transaction is so many times as long as that took, so that an emulated machine has time for heartbeats and
-/// resyncs however busy its host is…
+/// The pause after each transaction, as a multiple of its duration. It leaves emulated machines time for heartbeats and resyncs on any
+/// host.
 const REST: u32 = 3;
-/// …but one that has hung is no measure.
+/// Upper bound on the pause, for transactions that stalled.
 const REST_MAX: Duration = Duration::from_secs(1);
-/// Between two attempts to connect: a server that recovers starts a process for each.
+/// Reconnect interval. A recovering server starts a process for each attempt.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// A transaction that a server has said to be committed.
+/// A transaction that a server acknowledged as committed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AcknowledgedWrite {
     pub(super) number: u64,
@@ -23,7 +23,7 @@ pub(super) struct AcknowledgedWrite {
     pub(super) answered: Instant,
 }
 
-/// The threads end with it.
+/// The writer threads, which stop on drop.
 pub(super) struct Writer {
     ways: Vec<SocketAddr>,
     ledger: Shared,
@@ -36,7 +36,7 @@ struct Shared(Arc<Mutex<WriteHistory>>);
 struct WriteHistory {
     numbers: u64,
     acknowledged: Vec<AcknowledgedWrite>,
-    /// By machine.
+    /// Connection state, by machine.
     lines: Vec<WriterConnection>,
     is_over: bool,
 }
@@ -44,12 +44,12 @@ struct WriteHistory {
 #[derive(Default)]
 struct WriterConnection {
     stream: Option<TcpStream>,
-    /// Why the last connection has ended.
+    /// The last connection error.
     complaint: String,
 }
 
 impl Writer {
-    /// `ways`: to the port of each machine.
+    /// Starts the threads. `ways` has the database address of each machine.
     pub(super) fn start(ways: Vec<SocketAddr>) -> Self {
         let ledger = Shared::default();
         // Row numbers must not collide with those of an earlier run on the same disks.
@@ -76,7 +76,7 @@ impl Writer {
         self.ledger.lock().acknowledged.clone()
     }
 
-    /// Those that were sent after this moment.
+    /// Returns the acknowledged transactions that were sent after `since`.
     pub(super) fn acknowledged_since(&self, since: Instant) -> Vec<AcknowledgedWrite> {
         self.ledger.lock().acknowledged.iter().filter(|it| it.sent > since).copied().collect()
     }
@@ -87,7 +87,7 @@ impl Writer {
 
     pub(super) fn hang_up(&self, machine: u16) {
         if let Some(stream) = self.ledger.lock().lines[usize::from(machine)].stream.take() {
-            // It may have ended by itself.
+            // The connection may be closed already.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -105,7 +105,7 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For as long as one connection lasts; without an error when all is over.
+    /// Writes until the connection fails. Returns `Ok` when the writer is stopped.
     fn write(&self, machine: u16, way: SocketAddr) -> anyhow::Result<()> {
         if self.lock().is_over {
             return Ok(());

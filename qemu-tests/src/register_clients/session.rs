@@ -1,28 +1,27 @@
-//! Many requests over one connection, for clients that ask all the time and must know what became of each.
+//! Reconnecting HTTP session that distinguishes unsent requests from those with an unknown outcome.
 
 use std::time::Duration;
 
 use podium_client::https::{self, HttpResponse, HttpsClient};
 use serde_json::Value;
 
-/// What became of a request that was not answered.
+/// The outcome of a request without a response.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The server never got it.
+    /// The server never received the request.
     NotSent(anyhow::Error),
-    /// The server may have done it.
+    /// The server may have applied the request.
     Unknown(anyhow::Error),
 }
 
 impl Failure {
-    /// The cause.
     pub(super) fn into_error(self) -> anyhow::Error {
         let (Self::NotSent(error) | Self::Unknown(error)) = self;
         error
     }
 }
 
-/// A server, and a connection to it as long as it lasts.
+/// A server and the current connection to it.
 pub(super) struct Session {
     server: HttpsClient,
     limit: Duration,
@@ -30,15 +29,12 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// A session with `server`, which has `limit` to go on with each answer.
+    /// Creates a session with `limit` as its I/O timeout.
     pub(super) fn new(server: HttpsClient, limit: Duration) -> Self {
         Self { server, limit, connection: None }
     }
 
-    /// Sends a request, over a new connection if there is none, and waits for its answer.
-    ///
-    /// # Errors
-    /// See [`Failure`]. An answer that refuses the request is an answer.
+    /// Sends a request, connecting if needed, and reads the response. An HTTP error status is not a [`Failure`].
     pub(super) fn request(
         &mut self,
         method: &str,

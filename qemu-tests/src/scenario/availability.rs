@@ -1,4 +1,4 @@
-//! What an attack does to everybody else: it may cost them time, and nothing more.
+//! Availability check under hostile load: other clients may slow down, but nothing may fail.
 
 use std::time::{Duration, Instant};
 
@@ -8,27 +8,23 @@ use serde_json::{Value, json};
 
 use super::Rig;
 
-/// How long an attack goes on.
+/// Duration of the hostile load.
 const ATTACK: Duration = Duration::from_secs(10);
-/// How long somebody is watched who is left alone.
+/// Duration of the baseline measurement.
 const CALM: Duration = Duration::from_secs(5);
-/// A request that takes longer has failed.
+/// Request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
 
 impl Rig {
-    /// Starts an attack that ends at the time that it is given. Another user goes on working meanwhile, and how slow that is is
-    /// printed beside how slow it is when nothing else happens.
-    ///
-    /// # Errors
-    /// The attack cannot be started; another user is refused, or not answered; a `node` has ended, a Node was not Ready, or a
-    /// container of the default namespace is not what it was.
+    /// Starts a hostile load with a deadline, and prints a normal client's p99 latency beside its baseline. Fails if that client gets an
+    /// error, a `node` process exits, a Node becomes NotReady, or a container in the default namespace changes.
     pub fn harms_nobody<Attack>(
         &mut self,
         start: impl FnOnce(&mut Self, Instant) -> anyhow::Result<Attack>,
     ) -> anyhow::Result<Attack> {
         self.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: busy}}")?;
         let before = self.lives()?;
-        // In the rig everybody comes from one address. Who comes while strangers from there take all its places is another question.
+        // Connect first: all test clients share one source address, whose unauthenticated connection slots the load may fill.
         let mut session = self.cluster.api()?.session_within(LIMIT)?;
         let (calm, _) = another_user(&mut session, CALM)?;
         let attack = start(self, Instant::now() + ATTACK)?;
@@ -44,7 +40,7 @@ impl Rig {
         Ok(attack)
     }
 
-    /// How often each `node` has ended, since when Nodes are Ready, and which containers run.
+    /// Captures `node` exit counts, Node Ready transition times and running containers.
     fn lives(&mut self) -> anyhow::Result<Vec<String>> {
         let mut lives = Vec::new();
         for machine in self.cluster.on() {
@@ -58,7 +54,7 @@ impl Rig {
             lives.push(format!("{name}: {} since {since}", ready["status"]));
         }
         for pod in self.list("/api/v1/namespaces/default/pods")? {
-            // What is on its way out anyway is gone in the end.
+            // Skip terminating pods.
             if pod["metadata"]["deletionTimestamp"].is_null() {
                 let (name, container) =
                     (&pod["metadata"]["name"], &pod["status"]["containerStatuses"][0]);
@@ -70,7 +66,7 @@ impl Rig {
     }
 }
 
-/// Writes and reads for some time: how long the slowest of a hundred requests takes, and how many there were.
+/// Writes and reads for `time`, and returns the p99 latency and the request count.
 fn another_user(session: &mut Session, time: Duration) -> anyhow::Result<(Duration, usize)> {
     let path = "/api/v1/namespaces/default/configmaps/busy";
     let (started, mut took) = (Instant::now(), Vec::new());

@@ -1,4 +1,4 @@
-//! What an administrator does with `podium` itself.
+//! Helpers that run the `podium` CLI in tests.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -10,40 +10,40 @@ use podium_local_cluster::links::machine_name;
 
 use super::{Rig, project};
 
-/// Where a machine waits that is no node yet.
+/// The setup port of a machine that is not yet a node.
 const SETUP_PORT: u16 = 6445;
 
-/// Runs `podium`, which `make` names, and gives what it has printed.
-///
-/// # Errors
-/// It fails; its words are in the error.
+/// Runs the binary in `PODIUM` and returns its stdout. On failure the error includes its stderr.
 pub fn podium(arguments: &[impl AsRef<OsStr>]) -> anyhow::Result<String> {
-    let program = std::env::var_os("PODIUM").context("PODIUM names the program (make sets it)")?;
+    let program = std::env::var_os("PODIUM")
+        .context("PODIUM must be set to the CLI binary (make sets it)")?;
     let mut command = Command::new(program);
     command.args(arguments).current_dir(project());
     Ok(String::from_utf8(debian::run(command)?)?)
 }
 
-/// That something has failed, with these words. Gives all that it has said.
-///
-/// # Errors
-/// It has not.
+/// Checks that a command failed with an error containing `words`, and returns the full error.
 pub fn refused(done: anyhow::Result<String>, words: &str) -> anyhow::Result<String> {
-    let error = format!("{:#}", done.err().with_context(|| format!("no refusal for {words:?}"))?);
-    anyhow::ensure!(error.contains(words), "not {words:?}, but {error}");
+    let error = format!(
+        "{:#}",
+        done.err().with_context(|| format!(
+            "expected an error containing {words:?}, but the command succeeded"
+        ))?
+    );
+    anyhow::ensure!(
+        error.contains(words),
+        "expected an error containing {words:?}, found: {error}"
+    );
     Ok(error)
 }
 
 impl Rig {
-    /// Runs `podium` for this cluster, by way of its first machine.
-    ///
-    /// # Errors
-    /// As of [`podium`].
+    /// Runs `podium` against this cluster's first machine.
     pub fn podium(&self, arguments: &[&str]) -> anyhow::Result<String> {
         podium(&self.podium_arguments(arguments))
     }
 
-    /// These, and those that lead to this cluster.
+    /// Appends this cluster's connection flags to `arguments`.
     pub fn podium_arguments(&self, arguments: &[&str]) -> Vec<String> {
         let endpoint = self.cluster.api_address(0).to_string();
         let secrets = self.cluster.layout().cluster().display().to_string();
@@ -51,11 +51,7 @@ impl Rig {
         all.into_iter().map(str::to_owned).collect()
     }
 
-    /// Waits until a machine's console asks for `podium machine setup` or `unlock`, and gives the address, as the host reaches it, and
-    /// the fingerprint.
-    ///
-    /// # Errors
-    /// It does not within [`super::PATIENCE`].
+    /// Waits until a machine's console prompts for `podium machine setup` or `unlock`. Returns the forwarded address and the fingerprint.
     pub fn wait_for_fingerprint(
         &mut self,
         machine: u16,
@@ -67,10 +63,7 @@ impl Rig {
         Ok([self.way_to(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
     }
 
-    /// A file with the cluster's config, and these lines behind it.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Writes the cluster's machine config with `more` appended, and returns the path.
     pub fn config_with(&self, more: &str) -> anyhow::Result<String> {
         let layout = self.cluster.layout();
         let file: PathBuf = layout.cluster().join("changed.yaml");
@@ -81,10 +74,7 @@ impl Rig {
         Ok(file.display().to_string())
     }
 
-    /// `podium machine apply` of [`Rig::config_with`].
-    ///
-    /// # Errors
-    /// The config is refused, or undone.
+    /// Applies [`Rig::config_with`] by `podium machine apply`. Fails if the config is rejected or rolled back.
     pub fn apply_config(
         &self,
         machine: u16,

@@ -1,4 +1,4 @@
-//! Somebody outside who asks the gateway for `shop.example.org` over TLS, again and again on one connection; and the shop.
+//! Keep-alive HTTPS client for gateway tests, and the `shop.example.org` application that it requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,7 +12,8 @@ use super::{PATIENCE, Rig};
 
 const HOST: &str = "shop.example.org";
 
-/// In the namespace `gateway`: an Ingress whose pod, on n2, answers `first`; and `inspector`, which sees and may end n2's processes.
+/// Manifests in the namespace `gateway`: an Ingress whose pod on n2 responds with `first`, and the pod `inspector`, which can see and kill
+/// n2's processes.
 pub const SHOP: &str = "
 apiVersion: v1
 kind: Namespace
@@ -61,14 +62,11 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: shop, port: {number: 80}}}}]}
 ";
 
-/// See the module.
+/// A keep-alive TLS connection to the gateway.
 pub struct GatewayClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
 impl Rig {
-    /// Gives the [`SHOP`] a new certificate.
-    ///
-    /// # Errors
-    /// kubectl's own words.
+    /// Issues a new certificate for [`SHOP`].
     pub fn certify_shop(&self) -> anyhow::Result<CertificateDer<'static>> {
         let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
         let secret = json!({
@@ -79,19 +77,13 @@ impl Rig {
         Ok(made.cert.der().clone())
     }
 
-    /// Runs a script beside n2's processes, in which `$gateway` is the number of that one, if it runs.
-    ///
-    /// # Errors
-    /// The script, or kubectl, failed.
+    /// Runs a script in n2's PID namespace. `$gateway` is the gateway's PID, if it is running.
     pub fn inspect(&self, script: &str) -> anyhow::Result<String> {
         let find = "gateway=$(grep -ls '^Uid:.65480' /proc/[0-9]*/status | cut -d/ -f3)";
         self.shell("gateway", "inspector", &format!("{find}; {script}"))
     }
 
-    /// Waits until a machine shows this certificate, and the shop answers there.
-    ///
-    /// # Errors
-    /// It does not, within [`PATIENCE`].
+    /// Waits until a machine serves the application with this certificate.
     pub fn visit(
         &mut self,
         machine: u16,
@@ -115,17 +107,14 @@ impl Rig {
 }
 
 impl GatewayClient {
-    /// What the shop says.
-    ///
-    /// # Errors
-    /// The connection has ended, or the answer is not 200.
+    /// Sends a request and returns the body. Fails unless the status is 200.
     pub fn ask(&mut self) -> anyhow::Result<String> {
         self.0.get_mut().write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n").as_bytes())?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            ensure!(self.0.read_line(&mut head)? > 0, "the connection has ended");
+            ensure!(self.0.read_line(&mut head)? > 0, "the gateway closed the connection");
         }
-        ensure!(head.starts_with("HTTP/1.1 200 "), "the gateway says {head}");
+        ensure!(head.starts_with("HTTP/1.1 200 "), "unexpected gateway response: {head}");
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; length.context("no length")?.parse()?];
         self.0.read_exact(&mut body)?;

@@ -1,4 +1,4 @@
-//! What scenarios of several machines ask: which node does what, and what a machine says.
+//! Helpers for multi-node tests: node roles, readiness and console output.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,42 +12,30 @@ use serde_json::Value;
 use super::Rig;
 use crate::tools::Tool;
 
-/// More of a console than any scenario prints.
+/// More console lines than any scenario produces.
 const CONSOLE_LINES: usize = 100_000;
 
 impl Rig {
-    /// A kubectl that asks one machine.
-    ///
-    /// # Errors
-    /// The machine does not prove that it belongs to the cluster.
+    /// Returns a kubectl for one machine's API server.
     pub fn kubectl_of(&mut self, machine: u16) -> anyhow::Result<Tool> {
         let kubeconfig = self.cluster.write_kubeconfig_of(machine)?;
         Tool::kubectl(&self.cluster.layout().cache(), 37, &kubeconfig)
     }
 
-    /// The items of a list that the API serves at `path`.
-    ///
-    /// # Errors
-    /// The API does not answer, or with something else.
+    /// Returns the items of the API list at `path`.
     pub fn list(&mut self, path: &str) -> anyhow::Result<Vec<Value>> {
         let mut answer = self.cluster.api()?.get(path)?.json()?;
         let items = answer["items"].as_array_mut().context("a list without items")?;
         Ok(std::mem::take(items))
     }
 
-    /// The names of the nodes that are Ready.
-    ///
-    /// # Errors
-    /// The API does not answer.
+    /// Returns the names of the Ready nodes.
     pub fn ready_nodes(&mut self) -> anyhow::Result<BTreeSet<String>> {
         let nodes = self.list("/api/v1/nodes")?;
         Ok(nodes.iter().filter(|node| is_ready(node)).map(name).collect())
     }
 
     /// Waits until exactly these machines are Ready.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed.
     pub fn wait_for_ready(&mut self, machines: &[u16]) -> anyhow::Result<()> {
         let wanted: BTreeSet<String> = machines.iter().copied().map(machine_name).collect();
         self.until(&format!("exactly {wanted:?} to be Ready"), |rig| {
@@ -55,11 +43,8 @@ impl Rig {
         })
     }
 
-    /// Waits until each of these machines answers from its own replica, and all of them are Ready. A Node stays Ready for a
-    /// while after its machine is gone, so it alone does not tell that the machine is back.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed.
+    /// Waits until each of these machines serves the API and is Ready. Readiness alone is not enough, because a Node stays Ready for a
+    /// while after it fails.
     pub fn wait_for_answers(&mut self, machines: &[u16]) -> anyhow::Result<()> {
         for machine in machines {
             self.until(&format!("{} to answer", machine_name(*machine)), |rig| {
@@ -70,20 +55,14 @@ impl Rig {
         self.wait_for_ready(machines)
     }
 
-    /// The names of the machines that vote.
-    ///
-    /// # Errors
-    /// The API does not answer.
+    /// Returns the names of the voters.
     pub fn voters(&mut self) -> anyhow::Result<BTreeSet<String>> {
         let machines = self.list("/apis/podium.dev/v1/machines")?;
         let votes = |it: &&Value| it.pointer("/status/voter") == Some(&Value::Bool(true));
         Ok(machines.iter().filter(votes).map(name).collect())
     }
 
-    /// The machine that leads.
-    ///
-    /// # Errors
-    /// Nobody does within [`super::PATIENCE`].
+    /// Waits for a leader and returns its index.
     pub fn leader(&mut self) -> anyhow::Result<u16> {
         self.until("a leader", |rig| {
             let path = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/podium-leader";
@@ -93,10 +72,7 @@ impl Rig {
         })
     }
 
-    /// The machine on which a pod is.
-    ///
-    /// # Errors
-    /// There is no such pod, or it is bound to no node.
+    /// Returns the machine to which a pod in the default namespace is bound.
     pub fn machine_of(&mut self, pod: &str) -> anyhow::Result<u16> {
         let path = format!("/api/v1/namespaces/default/pods/{pod}");
         let pod = self.cluster.api()?.get(&path)?.json()?;
@@ -104,15 +80,12 @@ impl Rig {
         parse_machine(node.context("the pod is on no node")?)
     }
 
-    /// All that a machine has printed since it was last switched on.
+    /// Returns a machine's console output since its last power-on.
     pub fn console(&mut self, machine: u16) -> String {
         tail(&self.cluster.machine(machine).console(), CONSOLE_LINES)
     }
 
-    /// Waits until a machine prints a line that holds all of `words`, and returns it.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed.
+    /// Waits for a console line that contains all of `words`, and returns it.
     pub fn wait_for_line(&mut self, machine: u16, words: &[&str]) -> anyhow::Result<String> {
         let what = format!("{} to print a line with {words:?}", machine_name(machine));
         self.until(&what, |rig| {
@@ -122,10 +95,7 @@ impl Rig {
         })
     }
 
-    /// Shows that something stays as it is for `time`.
-    ///
-    /// # Errors
-    /// `holds` says that it does not.
+    /// Checks repeatedly that `holds` succeeds for the whole of `time`.
     pub fn throughout(
         &mut self,
         time: Duration,
@@ -139,12 +109,9 @@ impl Rig {
         Ok(())
     }
 
-    /// Cuts the power of all machines at once, as nearly as a host can.
-    ///
-    /// # Errors
-    /// A QEMU cannot be killed.
+    /// Cuts the power of all machines as simultaneously as possible.
     pub fn cut_all_power(&mut self) -> anyhow::Result<()> {
-        // What is paused writes nothing more, so that no machine lives to see another die.
+        // Pause first, so that no machine observes another's failure.
         let on = self.cluster.on();
         for index in &on {
             self.cluster.machine(*index).pause()?;
@@ -155,10 +122,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Asks a Redis behind `host` from within the pod `client`: a line of its protocol in, its answer out.
-    ///
-    /// # Errors
-    /// The pod cannot be reached, or Redis does not answer.
+    /// Sends an inline command to Redis at `host` from the pod `client`, and returns the reply.
     pub fn redis(&self, host: &str, command: &str) -> anyhow::Result<String> {
         let script = format!("printf '{command}\\r\\n' | nc -w 3 {host} 6379");
         let answer = self.exec(&["sh", "-c", &script])?.replace('\r', "");
@@ -166,10 +130,7 @@ impl Rig {
         Ok(answer.trim_end().to_owned())
     }
 
-    /// Waits until Redis answers, and tells how long it took.
-    ///
-    /// # Errors
-    /// `limit` has passed.
+    /// Waits up to `limit` until Redis responds, and returns the elapsed time.
     pub fn wait_for_redis(&self, host: &str, limit: Duration) -> anyhow::Result<Duration> {
         let started = Instant::now();
         loop {

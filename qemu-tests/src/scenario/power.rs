@@ -1,4 +1,4 @@
-//! Power cuts that meet a disk at the worst moment.
+//! Power cuts that are timed to hit unflushed disk writes.
 
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::write_cache::Rng;
@@ -6,11 +6,8 @@ use podium_local_cluster::write_cache::Rng;
 use super::Rig;
 
 impl Rig {
-    /// Cuts the power of these machines at once. If their disks have volatile caches, it waits for a moment in which one of them holds
-    /// a write, so somebody has to be writing; `chance` decides what becomes of it, and that is printed.
-    ///
-    /// # Errors
-    /// One is off, no cache ever holds anything, or a disk cannot be made.
+    /// Cuts the power of these machines at once. With volatile disk caches, it first waits for an unflushed write, so a writer must be
+    /// active. `chance` decides which writes are lost, and the outcome is printed.
     pub fn cut_power_amid_writes(
         &mut self,
         machines: &[u16],

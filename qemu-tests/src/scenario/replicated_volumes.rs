@@ -1,4 +1,4 @@
-//! Replicated volumes, as `podium volumes` tells of them.
+//! Test helpers that read replicated volume status from `podium volumes`.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::parse_machine;
@@ -6,19 +6,19 @@ use serde_json::Value;
 
 use super::{Rig, podium};
 
-/// One volume.
+/// The status of a replicated volume.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
-    /// The machines whose copies have all that was acknowledged.
+    /// Machines with in-sync replicas.
     pub in_sync: Vec<u16>,
-    /// Those whose copies are catching up.
+    /// Machines whose replicas are resynchronizing.
     pub syncing: Vec<u16>,
-    /// All that was told.
+    /// The full JSON status.
     pub told: Value,
 }
 
 impl ReplicaStatus {
-    /// How many bytes its copies are told to lack; all, while that is not known, and none only if it is whole.
+    /// Returns the out-of-sync bytes: the maximum while unknown, and zero only if the volume is healthy.
     fn lacks(&self) -> u64 {
         let behind = || items(&self.told["copies"]).filter(|it| it["state"] != "InSync");
         if self.told["state"] == "Protected" && behind().next().is_none() {
@@ -30,10 +30,7 @@ impl ReplicaStatus {
 }
 
 impl Rig {
-    /// Runs `podium volumes` with these further words, at whichever machine answers.
-    ///
-    /// # Errors
-    /// As of [`podium`].
+    /// Runs `podium volumes` with these arguments against any responsive machine.
     pub fn podium_volumes(&self, words: &[&str]) -> anyhow::Result<String> {
         let endpoint = self.cluster.api_front().to_string();
         let secrets = self.cluster.layout().cluster().display().to_string();
@@ -42,10 +39,7 @@ impl Rig {
         )
     }
 
-    /// Waits until something holds of the volume of a claim of the default namespace.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed; how the volume stands is in the error.
+    /// Waits until the volume of a PVC in the default namespace satisfies a predicate.
     pub fn wait_for_volume(
         &mut self,
         claim: &str,
@@ -68,10 +62,8 @@ impl Rig {
         })
     }
 
-    /// Waits until it has as many copies in sync as its class wants, on machines that are there, and no others.
-    ///
-    /// # Errors
-    /// For [`super::PATIENCE`] no copy gets on. How long all of it takes is the host's matter.
+    /// Waits until the volume has exactly the desired number of replicas, in sync and on live machines. Times out only if the resync stops
+    /// making progress.
     pub fn wait_for_copies(&mut self, claim: &str) -> anyhow::Result<ReplicaStatus> {
         let mut least = u64::MAX;
         loop {
@@ -84,10 +76,7 @@ impl Rig {
         }
     }
 
-    /// Waits until all machines answer, and pods may come to each: one that has returned is on probation for a while.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed.
+    /// Waits until all machines respond and are schedulable. A machine that has just returned stays unschedulable for a while.
     pub fn wait_for_open_nodes(&mut self) -> anyhow::Result<()> {
         self.wait_for_answers(&(0..self.cluster.machine_count()).collect::<Vec<_>>())?;
         self.until("nodes without taints", |rig| {

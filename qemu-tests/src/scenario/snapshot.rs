@@ -1,5 +1,4 @@
-//! Clusters that scenarios find running. Booting takes an emulated machine a while, and three of them longer: so one cluster of
-//! each size is booted by whoever needs it first, and saved; everybody else goes on from there.
+//! Cached cluster snapshots for tests. The first test that needs a cluster of a given size boots and saves it, and later tests restore it.
 
 use std::path::Path;
 use std::time::Instant;
@@ -9,27 +8,19 @@ use podium_local_cluster::{ClusterOptions, debian};
 
 use super::{Rig, blank};
 
-/// Options of a cluster called `name` for [`Rig::thaw`], whatever an earlier run has left under that name.
-///
-/// # Errors
-///
-/// The name is not one for a cluster, or no image is named.
+/// Returns options for [`Rig::thaw`], after deleting any earlier cluster called `name`.
 pub fn frozen(name: &str) -> anyhow::Result<LoadOptions> {
     let ClusterOptions { layout, image, .. } = blank(name)?;
-    // A jump of the clock in the midst of a rollout would look like one that takes too long.
+    // A clock jump during a rollout would exceed its progress deadline.
     Ok(LoadOptions { keep_time: true, ..LoadOptions::new(layout, image) })
 }
 
 impl Rig {
-    /// A cluster of so many machines that stands where [`Self::boot`] leaves one with the options of [`blank`].
-    ///
-    /// # Errors
-    ///
-    /// There is none yet and it cannot be booted, or it does not go on.
+    /// Restores a Ready cluster with the default options of [`blank`], creating the snapshot if needed.
     pub fn thaw(options: &LoadOptions, machines: u16) -> anyhow::Result<Self> {
         let started = Instant::now();
         let folder = options.layout.cache().join("frozen").join(machines.to_string());
-        // Until the machines have their memory, nobody may replace it.
+        // Keep other tests from replacing the snapshot while it loads.
         let alone = debian::alone(&folder)?;
         let snapshot = snapshot(&folder.join("snapshot"), options, machines)?;
         let loading = Instant::now();
@@ -45,7 +36,7 @@ impl Rig {
     }
 }
 
-/// The snapshot in `folder`, made anew if it is of another image or another QEMU.
+/// Opens the snapshot in `folder`, or recreates it if the image or QEMU has changed.
 fn snapshot(folder: &Path, options: &LoadOptions, machines: u16) -> anyhow::Result<Snapshot> {
     let found = Snapshot::open(folder).and_then(|it| it.check(options).map(|()| it));
     match found {

@@ -1,4 +1,4 @@
-//! Machines that are destroyed, and what an administrator does then.
+//! Test helpers for voter replacement and quorum recovery.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,52 +15,40 @@ use super::machines::name;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// From the command to the first write, on real machines.
+/// Time allowed from the recovery command to the first write, on real hardware.
 const WRITABLE: Duration = Duration::from_secs(30);
 
-/// No answer is waited for longer: a machine may begin anew in the midst of it.
+/// Request timeout. A node may restart during a request.
 const ANSWER: Duration = Duration::from_secs(60);
 
 impl Rig {
-    /// Asks one machine to make a ConfigMap.
-    ///
-    /// # Errors
-    /// The machine does not answer.
+    /// Sends a ConfigMap creation request to one machine.
     pub fn create(&mut self, machine: u16, name: &str) -> anyhow::Result<HttpResponse> {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
         self.cluster.api_of(machine)?.session_within(ANSWER)?.request("POST", MAPS, &map)
     }
 
-    /// The same; says whether it is there then. An attempt may have made it although its answer was lost.
-    ///
-    /// # Errors
-    /// The machine does not answer.
+    /// Creates a ConfigMap through one machine and returns whether it exists. An earlier attempt with a lost response may have created it.
     pub fn write(&mut self, machine: u16, name: &str) -> anyhow::Result<bool> {
         Ok([201, 409].contains(&self.create(machine, name)?.status))
     }
 
-    /// The names of all ConfigMaps that a machine has.
-    ///
-    /// # Errors
-    /// The machine does not answer.
+    /// Lists the ConfigMap names through one machine.
     pub fn written(&mut self, machine: u16) -> anyhow::Result<BTreeSet<String>> {
         let list = self.cluster.api_of(machine)?.get(MAPS)?.json()?;
         Ok(list["items"].as_array().into_iter().flatten().map(name).collect())
     }
 
-    /// Puts a blank machine in the place of one that has no power and is lost, and has the cluster forget that one.
-    ///
-    /// # Errors
-    /// The machine is on, or nothing can be written.
+    /// Removes a powered-off machine from the cluster and replaces it with a blank one.
     pub fn replace(&mut self, machine: u16) -> anyhow::Result<()> {
         let name = machine_name(machine);
         self.cluster.inject(&Fault::ReplaceDisk(machine))?;
         let (node, object) = (format!("node/{name}"), format!("machine/{name}"));
-        // Whom kubectl finds may be a voter that has just heard of a recovery, and is about to begin anew.
+        // kubectl may reach a voter that is about to restart after a recovery.
         self.until(&format!("{name} to be forgotten"), |rig| {
             rig.kubectl.run(&["delete", "--ignore-not-found", &node, &object]).map(Some)
         })?;
-        // Its config was on the lost disk, and so admits nobody now: this is `podium token renew founding`.
+        // Removing the machine revoked the token on its lost disk. This is the equivalent of `podium token renew founding`.
         let open = r#"{"spec": {"revoked": null}}"#;
         self.until("the config's token to count again", |rig| {
             rig.kubectl
@@ -70,10 +58,7 @@ impl Rig {
         self.cluster.inject(&Fault::PowerOn(machine))
     }
 
-    /// Says that a machine shall vote, as soon as it has joined.
-    ///
-    /// # Errors
-    /// It does not join within [`super::PATIENCE`].
+    /// Promotes a machine to voter once it has joined.
     pub fn promote(&mut self, machine: u16) -> anyhow::Result<()> {
         let (name, word) = (machine_name(machine), r#"{"spec": {"voting": "Preferred"}}"#);
         self.until(&format!("{name} to join"), |rig| {
@@ -82,10 +67,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Waits until exactly these machines vote.
-    ///
-    /// # Errors
-    /// [`super::PATIENCE`] has passed.
+    /// Waits until exactly these machines are voters.
     pub fn wait_for_voters(&mut self, machines: &[u16]) -> anyhow::Result<()> {
         let wanted: BTreeSet<String> = machines.iter().copied().map(machine_name).collect();
         self.until(&format!("exactly {wanted:?} to vote"), |rig| {
@@ -93,10 +75,7 @@ impl Rig {
         })
     }
 
-    /// Has one of these machines go on without the voters that are lost, as `podium recover` does, and says which.
-    ///
-    /// # Errors
-    /// None of them may, or it takes no write for too long.
+    /// Recovers from quorum loss on one of these machines, as `podium recover` does, and returns that machine.
     pub fn recover(&mut self, left: &[u16]) -> anyhow::Result<u16> {
         let (survivor, survey) = self.until("a machine that may go on", |rig| {
             for machine in left {

@@ -1,4 +1,4 @@
-//! How a machine comes up: by firmware or directly, on little memory, and beside disks that are somebody else's.
+//! Boot tests: UEFI and direct boot, minimum memory, and disks that hold foreign data.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -63,7 +63,7 @@ fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     let example = project().join("examples/redis.yaml");
     rig.kubectl.run(&["apply", "-f", &example.display().to_string()])?;
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
-    // Without a probe, it is ready before it listens.
+    // Without a probe, Redis is Ready before it listens.
     rig.wait_for_redis("redis-master", PATIENCE)?;
     Ok(())
 }
@@ -77,7 +77,7 @@ fn the_node_is_not_short_of_memory(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_machine_of_256_mib_is_enough() -> anyhow::Result<()> {
+fn machine_runs_pods_with_256_mib() -> anyhow::Result<()> {
     let scenarios: [Scenario; 3] = [
         ("a pod runs", a_pod_runs),
         ("the example comes to run", the_example_comes_to_run),
@@ -87,17 +87,17 @@ fn a_machine_of_256_mib_is_enough() -> anyhow::Result<()> {
     Rig::boot(&options)?.run(&scenarios)
 }
 
-/// Other people's disks, by what is on them.
+/// Disk images with foreign data, by kind of content.
 struct ForeignDisks {
     folder: tempfile::TempDir,
     sums: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-/// Large enough for STATE, were it blank.
+/// Large enough for STATE if the disk were blank.
 const FOREIGN_BYTES: u64 = 520 << 20;
 
 impl ForeignDisks {
-    /// A file system, a partition table, an encrypted volume, and a disk whose only mark is in its last sector.
+    /// Creates disks with a file system, a partition table, an encrypted volume, and data only in the last sector.
     fn make() -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         for (name, fill) in [
@@ -139,7 +139,7 @@ impl ForeignDisks {
     }
 }
 
-/// SHA-256 of what a disk holds: the blocks that are not zero, and where they are. The rest of a disk is mostly holes.
+/// Returns the SHA-256 of a sparse disk's non-zero blocks and their offsets.
 fn sum(path: &Path) -> anyhow::Result<Vec<u8>> {
     let file = File::open(path)?;
     let (mut sum, mut block, mut at) = (Sum::new(&SHA256), vec![0; 64 << 10], 0);
@@ -169,7 +169,7 @@ fn ext4(path: &Path) -> anyhow::Result<()> {
     debian::run(command).map(drop)
 }
 
-/// The header of LUKS2 (its specification, 2.1), and noise where the keys would be.
+/// Writes a LUKS2 header (specification, 2.1) with noise in the key slots.
 fn luks(path: &Path) -> anyhow::Result<()> {
     write(path, 0, b"LUKS\xba\xbe\x00\x02")?;
     write(path, 16 << 10, &random(64 << 10)?)
@@ -185,7 +185,7 @@ fn random(length: usize) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A GPT (UEFI 2.10, 5.3) with one partition of Linux data, its primary copy only: as after a resize that nobody finished.
+/// Writes only the primary GPT (UEFI 2.10, 5.3) with one Linux partition, as after an unfinished resize.
 fn partitioned(path: &Path) -> anyhow::Result<()> {
     const LINUX_DATA: [u8; 16] = [
         0xaf, 0x3d, 0xc6, 0x0f, 0x83, 0x84, 0x72, 0x47, 0x8e, 0x79, 0x3d, 0x69, 0xd8, 0x47, 0x7d,
@@ -236,7 +236,7 @@ fn switch_off(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A machine that may not choose a disk says so, and stays up without a node.
+/// Checks that a machine without a usable disk reports the reason and stays up without starting the node.
 fn refuses(cluster: &mut Cluster, reason: &str) -> anyhow::Result<()> {
     cluster.power_on()?;
     let refusal = wait_console(cluster, "state ")?;
@@ -246,13 +246,13 @@ fn refuses(cluster: &mut Cluster, reason: &str) -> anyhow::Result<()> {
         node.ends_with("!! not started: without STATE nothing that it says could be kept"),
         "{node}"
     );
-    // It goes on with what can be done without STATE, and obeys the power button.
+    // Networking and the power button work without STATE.
     wait_console(cluster, "address 10.77.0.10 on eth0")?;
     switch_off(cluster)
 }
 
 #[test]
-fn the_only_disk_is_left_alone_if_it_holds_foreign_data() -> anyhow::Result<()> {
+fn only_disk_with_foreign_data_is_not_formatted() -> anyhow::Result<()> {
     let foreign = ForeignDisks::make()?;
     let mut cluster = Cluster::prepare(&blank("vm-boot-only")?)?;
     let own = cluster.machine(0).disk();

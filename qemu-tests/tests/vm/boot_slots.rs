@@ -1,7 +1,6 @@
-//! A machine that is started by UEFI: it goes to a version that serves, and back from one that does not, by itself.
+//! A/B boot slot tests on a UEFI machine: upgrade to a working version, and automatic rollback from a broken one.
 //!
-//! Other versions are derived from the image under test. The bad ones are put into the other slot while the machine is off, behind all
-//! checks.
+//! Versions are derived from the image under test. Broken ones are written to the inactive slot offline, bypassing validation.
 
 use std::fs::File;
 use std::ops::Range;
@@ -17,9 +16,9 @@ use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, blank, image, wait_console};
 use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
-/// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`, and by `make campaign ONLY=faults`.
+/// Three attempts would take minutes under emulation. `podium_init::slots` and `make campaign ONLY=faults` test the counting.
 const ONE_TRY: BootCounter = BootCounter { left: 1, done: 0 };
-/// Each is a boot. `make campaign ONLY=upgrade-cuts` tries all there are.
+/// Number of power cuts; each costs a boot. `make campaign ONLY=upgrade-cuts` tries all cut points.
 const CUTS: usize = 2;
 
 fn options(name: &str) -> anyhow::Result<ClusterOptions> {
@@ -30,7 +29,7 @@ fn original() -> anyhow::Result<BaseImage> {
     BaseImage::read(&OsImage::open(&image()?)?)
 }
 
-/// A machine with a good version, on which a bad one is tried first. `cut`: how much of it gets to the disk.
+/// Checks that a machine tries a broken version and rolls back. `cut` gives the number of image bytes written.
 fn falls_back(
     name: &str,
     change: Change,
@@ -50,13 +49,13 @@ fn falls_back(
 }
 
 #[test]
-fn a_version_whose_kernel_panics_is_left_after_its_tries() -> anyhow::Result<()> {
+fn kernel_panic_triggers_rollback() -> anyhow::Result<()> {
     let change = Change { command_line: "rdinit=/none panic=1".to_owned(), ..Change::default() };
     falls_back("vm-slots-panic", change, |all| all, "tried once")
 }
 
 #[test]
-fn a_version_whose_initramfs_does_not_unpack_is_left_after_its_tries() -> anyhow::Result<()> {
+fn corrupt_initramfs_triggers_rollback() -> anyhow::Result<()> {
     let change = Change {
         command_line: "panic=1".to_owned(),
         damage: Some(Corruption::Initramfs),
@@ -66,12 +65,12 @@ fn a_version_whose_initramfs_does_not_unpack_is_left_after_its_tries() -> anyhow
 }
 
 #[test]
-fn an_image_that_is_cut_off_is_passed_by() -> anyhow::Result<()> {
+fn boot_manager_skips_truncated_image() -> anyhow::Result<()> {
     let why = "the boot manager has passed it by: its file is damaged";
     falls_back("vm-slots-cut", Change::default(), |all| all / 2, why)
 }
 
-/// Goes to the next version as it is ordered, and tells which of the disk's writes and flushes that took.
+/// Upgrades the machine, and returns the upgrade's range of entries in the write log.
 fn the_next_version_keeps_what_the_first_has_written(
     rig: &mut Rig,
 ) -> anyhow::Result<Range<usize>> {
@@ -103,7 +102,7 @@ fn and_so_does_the_first_when_the_cluster_goes_back(rig: &mut Rig) -> anyhow::Re
     Ok(())
 }
 
-/// Boots the disk as it was after some of these writes, which the cluster's seed chooses.
+/// Boots the disk as it was at points in `writes`, which the cluster's seed selects.
 fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> anyhow::Result<()> {
     let [before, log] =
         ["before.raw", "writes.log"].map(|it| rig.cluster.layout().cluster().join(it));
@@ -117,7 +116,7 @@ fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> 
         log.repeat_all(0..point, &File::options().write(true).open(&disk)?)?;
         rig.cluster.power_on()?;
         rig.cluster.wait_served(0, BOOT_LIMIT)?;
-        // It may be on its way to the next version already.
+        // The machine may already be rebooting into the next version.
         rig.until("what was written", |rig| {
             rig.kubectl.run(&["get", "configmap", "of-the-first"]).map(Some)
         })?;
@@ -127,7 +126,7 @@ fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> 
 }
 
 #[test]
-fn a_machine_goes_to_the_next_version_and_back() -> anyhow::Result<()> {
+fn upgrade_and_rollback_preserve_data() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&ClusterOptions { volatile_cache: true, ..options("vm-slots")? })?;
     let went = the_next_version_keeps_what_the_first_has_written(&mut rig).and_then(|writes| {
         and_so_does_the_first_when_the_cluster_goes_back(&mut rig)?;

@@ -1,6 +1,4 @@
-//! Machines with one image and one config become one cluster, and never two.
-//!
-//! Every test boots blank disks of its own: forming is what only blank machines do.
+//! Cluster bootstrap tests: blank machines with the same image and config form exactly one cluster.
 
 mod node_authorization;
 mod node_write_limits;
@@ -16,7 +14,7 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_qemu_tests::scenario::{Rig, Scenario, http_get, native_options, project};
 
-/// Long enough for machines that could form a cluster, wrongly, to have done so: a right one takes them a few seconds.
+/// Long enough for an incorrect bootstrap to complete; a correct one takes a few seconds.
 const LONG: Duration = Duration::from_secs(15);
 
 const ALL: [u16; 3] = [0, 1, 2];
@@ -32,7 +30,7 @@ fn between(from: u16, to: u16) -> Path {
     Path { from: LinkEnd::Machine(from), to: Some(LinkEnd::Machine(to)), one_way: false }
 }
 
-/// No machine serves an API, for a while: there is no cluster.
+/// Checks that none of these machines serves the API for a while.
 fn nobody_serves(rig: &mut Rig, machines: &[u16]) -> anyhow::Result<()> {
     rig.throughout(LONG, |rig| {
         for machine in machines {
@@ -46,7 +44,7 @@ fn nobody_serves(rig: &mut Rig, machines: &[u16]) -> anyhow::Result<()> {
     })
 }
 
-/// All machines prove the same authority, so they are of one cluster.
+/// Checks that all machines have the same CA, and so belong to one cluster.
 fn all_are_of_one_cluster(rig: &mut Rig, machines: &[u16]) -> anyhow::Result<()> {
     let mut authorities = BTreeSet::new();
     for machine in machines {
@@ -87,7 +85,7 @@ fn the_third_makes_it_a_cluster_of_three_voters(rig: &mut Rig) -> anyhow::Result
     formed_with(rig, &ALL)
 }
 
-/// The machines' config carries it: nobody has applied anything. One pod runs, on one of them.
+/// The application comes from the machine config, and its single pod is reachable through every node.
 fn the_application_runs_and_every_machine_leads_to_it(rig: &mut Rig) -> anyhow::Result<()> {
     for machine in ALL {
         let port = SocketAddrV4::new(rig.cluster.address(machine), 30080);
@@ -104,13 +102,13 @@ fn a_fourth_joins_as_a_worker(rig: &mut Rig) -> anyhow::Result<()> {
     formed_with(rig, &ALL)?;
     let machines = rig.list("/apis/podium.dev/v1/machines")?;
     ensure!(machines.len() == 4, "{} machines", machines.len());
-    // A worker answers on its own port, too.
+    // A worker also serves the API.
     let nodes = rig.kubectl_of(3)?.run(&["get", "nodes", "-o", "name"])?;
     ensure!(nodes.lines().count() == 4, "{nodes}");
     Ok(())
 }
 
-/// What a set of blank disks without their fellow does when the fellow is a member of a cluster that it cannot serve alone.
+/// Two blank machines must not bootstrap while the third belongs to a cluster without quorum.
 fn replaced_disks_do_not_form_beside_a_survivor(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cut_all_power()?;
     rig.cluster.forget_authority();
@@ -123,7 +121,7 @@ fn replaced_disks_do_not_form_beside_a_survivor(rig: &mut Rig) -> anyhow::Result
     rig.cluster.machine(2).power_on()?;
     rig.wait_for_line(2, &["waiting for quorum", "n1", "n2", "missing"])?;
     rig.wait_for_line(0, &["formed", "joining"])?;
-    // The survivor knows its cluster's authority, and may prove it; the blank ones have none.
+    // Only the survivor may serve the old CA; the blank machines have none.
     nobody_serves(rig, &[0, 1])
 }
 
@@ -136,7 +134,7 @@ fn a_chain_forms_nothing_and_says_why(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn another_token_is_refused_and_named_on_both_sides(rig: &mut Rig) -> anyhow::Result<()> {
-    // The stranger's config names n1, so these two meet; the others only hear what it announces.
+    // The foreign machine lists n1 as a peer, so those two handshake. The others only see its announcements.
     let (first, stranger) = (machine_address(0).to_string(), machine_address(STRANGER).to_string());
     for (machine, words) in [
         (STRANGER, [first.as_str(), "n1", "proves another token"]),
@@ -146,7 +144,7 @@ fn another_token_is_refused_and_named_on_both_sides(rig: &mut Rig) -> anyhow::Re
     ] {
         println!("{}", rig.wait_for_line(machine, &words)?);
     }
-    // It looks for others for as long as it is on, and finds none.
+    // The foreign machine keeps searching and finds no peers.
     rig.wait_for_line(STRANGER, &["1 of 3", "waiting for 2 more"])?;
     rig.cluster.inject(&Fault::PowerOff(STRANGER))
 }
@@ -158,9 +156,9 @@ fn a_split_forms_nothing(rig: &mut Rig) -> anyhow::Result<()> {
     nobody_serves(rig, &ALL)
 }
 
-/// The machine that proposes loses its power when the others have accepted, or are about to; it and they finish later.
+/// The proposer loses power around the time that the others accept. Bootstrap completes when it returns.
 fn a_proposer_that_dies_half_way_finishes_when_it_is_back(rig: &mut Rig) -> anyhow::Result<()> {
-    // Slow links make half of the way long enough to be hit.
+    // Link delay widens the window for the power cut.
     for (from, to) in [(0, 1), (0, 2), (1, 2)] {
         let delay = Duration::from_millis(700);
         let slow = LinkFault::Delay { path: between(from, to), delay, jitter: Duration::ZERO };
@@ -194,7 +192,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn three_blank_machines_form_and_a_fourth_joins() -> anyhow::Result<()> {
+    fn three_machines_bootstrap_and_fourth_joins() -> anyhow::Result<()> {
         let scenarios: [Scenario; 8] = [
             ("who is missing stands on the console", who_is_missing_stands_on_the_console),
             ("two of three form nothing", two_of_three_form_nothing),
@@ -230,7 +228,7 @@ mod native {
         use super::*;
 
         #[test]
-        fn cut_links_and_dying_proposers_never_make_two() -> anyhow::Result<()> {
+        fn partitions_and_proposer_failure_never_create_two_clusters() -> anyhow::Result<()> {
             let scenarios: [Scenario; 5] = [
                 ("a chain forms nothing and says why", a_chain_forms_nothing_and_says_why),
                 (

@@ -1,5 +1,4 @@
-//! A new user's first hour: every command of the oldest and the newest kubectl that people have, as far as their kinds are served,
-//! and charts by both helms. What they do is printed as a table.
+//! Client compatibility tests with kubectl 1.33 and 1.37, and Helm 3 and 4. The results are printed as a table.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -39,7 +38,7 @@ fn a_chart_by_both_helms(rig: &mut Rig) -> anyhow::Result<()> {
     Table::of(&clients, HELM, &machine_name(0), true).map(drop)
 }
 
-/// `kubectl proxy` listens where it is told, and lets clients in that know no certificates.
+/// `kubectl proxy` serves clients without certificates on a TCP port or a Unix socket.
 fn a_proxy_leads_to_the_api(rig: &mut Rig) -> anyhow::Result<()> {
     let proxy = ListeningCommand::proxy(&rig.kubectl, "--port=0")?;
     let answer = http_get(proxy.address()?, "/api")?;
@@ -65,7 +64,7 @@ fn ports_of_pods_are_reached(rig: &mut Rig) -> anyhow::Result<()> {
             let port = if target.starts_with("service") { 80 } else { 8080 };
             let forward =
                 ListeningCommand::port_forward(&kubectl(rig, minor)?, "default", target, port)?;
-            // Several connections one after the other, and two at once.
+            // Test sequential connections while another stays open.
             let first = TcpStream::connect(forward.address()?)?;
             for _ in 0..3 {
                 let answer = http_get(forward.address()?, "/")?;
@@ -99,7 +98,7 @@ fn a_followed_log_ends_with_its_pod(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With nothing but what every pod has: the API's address, its authority and a token.
+/// Uses only the in-cluster configuration: the API address, the CA and a ServiceAccount token.
 fn a_pod_asks_the_api_as_its_account(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(CLIENT)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
@@ -120,7 +119,7 @@ fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()
     Ok(())
 }
 
-/// Rules and policies are run by a child of the node.
+/// CEL rules and policies are evaluated in a child process of the node.
 fn a_custom_kind_is_like_any_other(rig: &mut Rig) -> anyhow::Result<()> {
     let definition = client_compat::files().join("gadgets.yaml");
     let definition = definition.display().to_string();
@@ -149,7 +148,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn a_new_users_first_hour() -> anyhow::Result<()> {
+    fn common_kubectl_and_helm_commands_work() -> anyhow::Result<()> {
         let scenarios: [Scenario; 3] = [
             ("every command of kubectl", every_command_of_kubectl),
             ("a chart by both helms", a_chart_by_both_helms),

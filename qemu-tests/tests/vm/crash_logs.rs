@@ -1,5 +1,5 @@
-//! Two machines, one of which dies twice: of a panic, from which it comes back, and then for good. What it said and how it ended is
-//! read from the other. Neither has UEFI, and so no second slot.
+//! Crash log test with two machines. One panics and reboots, then fails permanently; its logs and shutdown reason are read from the other.
+//! Neither uses UEFI, so neither has a second boot slot.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
@@ -7,7 +7,7 @@ use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, blank};
 use serde_json::Value;
 
 const MACHINES: &str = "/apis/podium.dev/v1/machines";
-/// It keeps the cluster's state alone, so that it serves when the other is dead.
+/// The only voter, so that the API survives the other machine's failure.
 const SURVIVOR: u16 = 0;
 const VICTIM: u16 = 1;
 const PANIC: &str = "panic: sysrq triggered crash";
@@ -20,11 +20,11 @@ const SCENARIOS: [Scenario; 4] = [
 ];
 
 #[test]
-fn death_of_a_machine_is_explained_by_those_who_live() -> anyhow::Result<()> {
+fn crash_logs_are_available_from_surviving_machine() -> anyhow::Result<()> {
     let mut options = blank("vm-recorder")?;
     (options.machines, options.expect, options.panic_store) = (2, Some(1), true);
     options.adjust = |config| config.cluster.voters = Some(1);
-    // Alone it would form a cluster of its own.
+    // Prevent the worker from bootstrapping its own cluster.
     options.adjust_one = |machine, config| {
         if machine == VICTIM {
             config.cluster.expect = Some(2);
@@ -46,7 +46,7 @@ fn another_version_is_refused(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn a_panic_is_told(rig: &mut Rig) -> anyhow::Result<()> {
-    // It stays where it is, whatever is said of its machine.
+    // The pod tolerates all taints, so that it is not evicted.
     let place = "spec:\n  nodeName: n2\n  hostPID: true\n  tolerations: [{operator: Exists}]";
     let pod = CLIENT
         .replace("spec:", place)
@@ -67,14 +67,14 @@ fn a_panic_is_told(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A new node knows nothing until a voter has spoken, and must not take that for a cluster without pods.
+/// A restarted worker has an empty cache until a voter responds, and must not conclude that its pods were deleted.
 fn a_worker_keeps_its_pods(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_ready(&[SURVIVOR, VICTIM])?;
     let processes = |rig: &mut Rig| -> anyhow::Result<_> {
         Ok((rig.exec(&["pidof", "node"])?, rig.exec(&["pidof", "sleep"])?))
     };
     let (node, pod) = rig.until("the pod to run again", |rig| processes(rig).map(Some))?;
-    // The stream dies with the node.
+    // The exec stream fails when the node process is killed.
     let _ = rig.exec(&["kill", "-9", node.trim()]);
     let (_, after) =
         rig.until("another node", |rig| Ok(Some(processes(rig)?).filter(|it| it.0 != node)))?;
@@ -84,7 +84,7 @@ fn a_worker_keeps_its_pods(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn last_words_are_kept(rig: &mut Rig) -> anyhow::Result<()> {
     rig.exec(&["sh", "-c", "echo farewell > /dev/kmsg"])?;
-    // The machine has to say that the pod is gone, which it does after that.
+    // The deletion needs a report from the machine, which follows the log line.
     rig.kubectl.run(&["delete", "pod", "client", POD_LIMIT])?;
     rig.cluster.inject(&Fault::PowerOff(VICTIM))?;
     let words = log(rig, "n2/log")?;
@@ -96,7 +96,7 @@ fn last_words_are_kept(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the API has of a machine's words.
+/// Fetches a machine log from the API.
 fn log(rig: &mut Rig, path: &str) -> anyhow::Result<String> {
     rig.until(path, |rig| {
         let answer = rig.cluster.api()?.get(&format!("{MACHINES}/{path}"))?;

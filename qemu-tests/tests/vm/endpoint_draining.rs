@@ -1,11 +1,8 @@
-//! Nothing is lost when a pod leaves: clients on every machine make a new connection for each request, never try again, and hear
-//! an answer to each while the pods behind a Service are replaced.
+//! Endpoint draining test: no request fails while a Service's pods are replaced. Clients on every machine open a new connection per request
+//! and never retry. The server stops listening on SIGTERM, so any later connection fails.
 //!
-//! The server stops listening as soon as it is told to end, so whatever is still sent to it fails.
-//!
-//! `PODIUM_PODS=500` replaces so many more, with reboots of the leader between them, and then cuts a machine's power: the campaign
-//! `withdrawal` does. That lost requests would be seen is its last scenario's claim: the same update, but nobody is asked before a
-//! pod ends.
+//! `PODIUM_PODS=500`, as in the campaign `withdrawal`, replaces that many more pods, with leader reboots and a power cut. Its last scenario
+//! disables draining, to show that the test detects lost requests.
 
 mod requests;
 
@@ -36,7 +33,7 @@ const LONG: [Scenario; 3] = [
     ("an update that asks nobody loses requests", an_update_that_asks_nobody_loses_requests),
 ];
 
-/// Three replicas on three machines. What was accepted is answered after the listener is closed.
+/// Three replicas on three machines. Accepted connections are served after the listener closes.
 const SERVERS: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -74,8 +71,8 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 ";
 
-/// More of them: most of what a round costs are the requests that go on while it lasts. They are probed only until they serve, or the
-/// probes would be more than those.
+/// Patch for more replicas, because a round's cost is mostly the concurrent requests. Only a startup probe is used, or probes would
+/// outnumber requests.
 const MORE: &str = "
 spec:
   replicas: 24
@@ -88,13 +85,13 @@ spec:
         startupProbe: {httpGet: {port: 8080}, periodSeconds: 3, timeoutSeconds: 5, failureThreshold: 40}
 ";
 
-/// Who is given no time is not waited for, and ends while nodes still send to it.
+/// With a zero grace period, pods are killed before nodes stop routing to them.
 const NO_TIME: &str = r#"{"spec": {"template": {"spec": {"terminationGracePeriodSeconds": 0}}}}"#;
 
-/// Within this, emulated machines have what the lost one did elsewhere, and sooner they send it nothing new.
+/// Time allowed for emulated machines to detect a failure and stop routing to it.
 const KNOWN_MAX: Duration = Duration::from_secs(60);
 
-/// Does something under the clients of these machines, and says what became of their requests.
+/// Runs an action under load from these machines' clients, and returns the request counts.
 fn under_requests(
     rig: &mut Rig,
     machines: &[u16],
@@ -102,7 +99,7 @@ fn under_requests(
 ) -> anyhow::Result<RequestStats> {
     let before = requests::after(rig, machines, 2)?;
     work(rig)?;
-    // Those that were under way are over when two more have begun.
+    // In-flight requests have finished once two more have started.
     let after = requests::after(rig, machines, 2)?;
     let told =
         RequestStats { sent: after.sent - before.sent, failed: after.failed - before.failed };
@@ -149,7 +146,7 @@ fn drain(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
     settle(rig)
 }
 
-/// Waits for the new pods, and until the old ones are gone: the last of them are still ending when a rollout is done.
+/// Waits for the rollout, and for the old pods that are still terminating afterwards.
 fn settle(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["rollout", "status", "deployment/web", POD_LIMIT])?;
     let replicas = ["get", "deployment", "web", "-o", "jsonpath={.spec.replicas}"];
@@ -185,7 +182,7 @@ fn many_pods_are_replaced(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As for an upgrade. Another machine leads when the power button is obeyed, and pods are replaced before the leader is back.
+/// Drains and reboots the leader as an upgrade would, and replaces pods while it is down.
 fn a_reboot_of_the_leader_loses_nothing(rig: &mut Rig) -> anyhow::Result<()> {
     let leader = rig.leader()?;
     loses_nothing(rig, &others(leader), |rig| {
@@ -205,7 +202,7 @@ fn others(machine: u16) -> Vec<u16> {
     ALL.into_iter().filter(|other| *other != machine).collect()
 }
 
-/// Until the cluster knows, some connections go to the lost machine, and nothing can help them. From then on none does.
+/// Connections to a failed machine are lost until the failure is detected, and none afterwards.
 fn a_power_cut_is_known_soon(rig: &mut Rig) -> anyhow::Result<()> {
     // A machine that was rebooted last may have none of the pods yet.
     update(rig)?;
@@ -237,11 +234,11 @@ fn a_power_cut_is_known_soon(rig: &mut Rig) -> anyhow::Result<()> {
     })?;
     rig.cluster.inject(&Fault::PowerOn(victim))?;
     rig.wait_for_answers(&ALL)?;
-    // The others forget what they were told, too.
+    // Recreate all clients to reset their counters.
     ALL.into_iter().try_for_each(|machine| requests::place(rig, machine))
 }
 
-/// Whether a machine's pods are offered to new connections.
+/// Returns whether a machine has ready endpoints.
 fn offers(rig: &mut Rig, machine: u16) -> anyhow::Result<bool> {
     let node = machine_name(machine);
     let slices = rig.list("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")?;
@@ -250,7 +247,7 @@ fn offers(rig: &mut Rig, machine: u16) -> anyhow::Result<bool> {
     Ok(endpoints.any(is_offered))
 }
 
-/// A connection that is refused was new: it was sent to a pod that had ended.
+/// A refused connection shows that new traffic reached a terminated pod.
 fn an_update_that_asks_nobody_loses_requests(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["patch", "deployment", "web", "--type=merge", "--patch", NO_TIME])?;
     settle(rig)?;
@@ -268,7 +265,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn nothing_is_lost_when_a_pod_leaves() -> anyhow::Result<()> {
+    fn rolling_update_and_drain_lose_no_requests() -> anyhow::Result<()> {
         let options = native_options("native-endpoint-draining", 3)?;
         let mut rig = Rig::boot(&options)?;
         rig.cluster

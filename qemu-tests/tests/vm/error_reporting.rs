@@ -1,5 +1,4 @@
-//! What is wrong is said in words that help: golden messages of the shipped image, for whatever a person can get wrong, and for
-//! a disk that is full.
+//! Golden tests of the shipped image's error messages, for user mistakes and for a full disk.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use podium_qemu_tests::scenario::{
     BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, frozen, native_options, wait_console,
 };
 
-/// What kubectl prints when it is fed something wrong: all of it.
+/// Checks that kubectl rejects the input with exactly this message.
 fn refusal(rig: &Rig, arguments: &[&str], input: &str, expected: &str) -> anyhow::Result<()> {
     let output = rig.kubectl.try_run(arguments, input)?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -118,7 +117,7 @@ fn a_field_that_is_not_supported(rig: &mut Rig) -> anyhow::Result<()> {
     )
 }
 
-/// Makes a pod of an image; it is always pulled.
+/// Creates a pod with this image and the pull policy `Always`.
 fn pod_of(rig: &Rig, name: &str, image: &str) -> anyhow::Result<()> {
     let pod = format!(
         "
@@ -133,7 +132,7 @@ spec:
     rig.kubectl.feed(&CREATE, &pod).map(drop)
 }
 
-/// Waits for the reason for which a pod's container waits, and gives its message.
+/// Waits until a container is waiting with this reason, and returns the message.
 fn waiting(rig: &mut Rig, pod: &str, reason: &str) -> anyhow::Result<String> {
     let path = "jsonpath={.status.containerStatuses[0].state.waiting.reason}|{.status.containerStatuses[0].state.waiting.message}";
     rig.until(&format!("{pod} to be in {reason}"), |rig| {
@@ -148,7 +147,7 @@ fn events(rig: &Rig, pod: &str) -> anyhow::Result<String> {
     rig.kubectl.run(&["get", "events", "--field-selector", &selector, "-o", path])
 }
 
-/// A pod whose image cannot be got, for this reason, in status and events.
+/// Checks that a pod's status and Events report this image pull error.
 fn cannot_pull(rig: &mut Rig, pod: &str, image: &str, why: &str) -> anyhow::Result<()> {
     let failure = waiting(rig, pod, "ErrImagePull")?;
     ensure!(failure == why, "{failure}\nnot\n{why}");
@@ -193,7 +192,7 @@ fn an_image_that_is_not_there(rig: &mut Rig) -> anyhow::Result<()> {
     diagnosed_as_unreachable(rig, "missing-image", "--offline")
 }
 
-/// A registry whose authority is not the one that the config names: [`strange_authority`].
+/// Pulls from a registry whose CA differs from the configured one ([`strange_authority`]).
 fn a_registry_with_a_wrong_certificate(rig: &mut Rig) -> anyhow::Result<()> {
     pod_of(rig, "wrong-certificate", "registry.test/library/busybox:latest")?;
     cannot_pull(
@@ -278,7 +277,7 @@ fn a_pod_that_fits_no_node(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A pod that holds volumes on STATE, and can fill it at once. As a part of the system it is not evicted for that.
+/// A pod that can fill STATE through its emptyDir. Its system priority exempts it from eviction.
 const FILLER: &str = "
 apiVersion: v1
 kind: Pod
@@ -302,7 +301,7 @@ fn disk_pressure(rig: &mut Rig, status: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Writes ConfigMaps until there are enough or one is refused; every acknowledged one's name is returned.
+/// Writes ConfigMaps until enough exist or one is rejected. Returns the acknowledged names and any error.
 fn write_some(rig: &Rig, round: &str) -> anyhow::Result<(Vec<String>, Option<String>)> {
     let mut written = Vec::new();
     let value = "x".repeat(100_000);
@@ -345,16 +344,16 @@ fn a_full_disk_is_survived_and_told(rig: &mut Rig) -> anyhow::Result<()> {
     disk_pressure(rig, "True")?;
     wait_console(&mut rig.cluster, "the disk of images and volumes is nearly full")?;
     let (mut written, refused) = write_some(rig, "full")?;
-    // Volumes do not get what is reserved for the node.
+    // Volumes cannot use the blocks reserved for the node.
     ensure!(refused.is_none(), "after {} writes of 100 kB: {refused:?}", written.len());
     all_there(rig, &written)?;
 
-    // The machine starts with a full disk as well, and has all that it acknowledged.
+    // The machine boots with a full disk and keeps all acknowledged writes.
     rig.cluster.machine(0).cut_power()?;
     rig.cluster.power_on()?;
     rig.cluster.wait_ready(BOOT_LIMIT, |_| {})?;
     all_there(rig, &written)?;
-    // No container starts now, but what fills the disk can be deleted, which is a write as well.
+    // No container can start now, but the API still accepts the deletion.
     rig.kubectl.run(&["delete", "pod", "filler", POD_LIMIT])?;
     disk_pressure(rig, "False")?;
     wait_console(&mut rig.cluster, "the node has no disk pressure")?;
@@ -377,7 +376,7 @@ fn pods_come_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT]).map(drop)
 }
 
-/// The rig's registry once more, under a host whose mirror's authority is another one.
+/// Adds the local registry as a mirror of another host, with the wrong CA.
 fn strange_authority(config: &mut document::Document) {
     let strange = || -> Option<document::Registry> {
         let key = rcgen::KeyPair::generate().ok()?;
@@ -409,7 +408,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn what_is_wrong_is_said() -> anyhow::Result<()> {
+    fn invalid_input_gets_expected_error_messages() -> anyhow::Result<()> {
         let scenarios: [Scenario; 12] = [
             ("pods come to run", pods_come_to_run),
             ("malformed YAML", malformed_yaml),
@@ -434,7 +433,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn a_wrong_machine_config_is_named_on_the_console() -> anyhow::Result<()> {
+    fn invalid_machine_config_is_reported_on_console() -> anyhow::Result<()> {
         let options = ClusterOptions { registry: false, ..blank("vm-input-config")? };
         let mut cluster = Cluster::prepare(&options)?;
         let path = options.layout.machine_config();
@@ -465,7 +464,7 @@ mod extended {
         std::fs::write(&path, &good)?;
         cluster.power_on()?;
         cluster.wait_ready(BOOT_LIMIT, |_| {})?;
-        // From now on there is a last good one.
+        // STATE now has a last known good config.
         cluster.machine(0).cut_power()?;
         std::fs::write(&path, &unknown)?;
         cluster.power_on()?;

@@ -1,8 +1,6 @@
-//! Tests of the data path and of mirrored volumes, on the shipped kernel with the shipped modules: WireGuard, md and NVMe over TCP are
-//! there, and on most hosts that run tests they are not.
+//! Runs the data plane and volume mirroring tests on the shipped kernel, because most test hosts lack WireGuard, md and NVMe/TCP.
 //!
-//! No node runs here. The shipped initramfs lends its modules; beside them stand busybox and a test program, which `make vm` builds
-//! and names.
+//! No node runs. The VM boots the shipped initramfs, for its modules, plus busybox and a test binary that `make vm` provides.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,7 +16,7 @@ use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 use podium_qemu_tests::scenario::{image, project};
 
-/// Under emulation on a busy host; the tests are some seconds of work.
+/// Timeout under emulation on a busy host. Natively the tests take seconds.
 const LIMIT: Duration = Duration::from_secs(1200);
 const PASSED: &str = "the tests ended with 0";
 
@@ -42,20 +40,20 @@ echo "the tests ended with $?"
 $b poweroff -f
 "#;
 
-/// The scale of a thousand services says nothing about the kernel, and takes minutes here.
+/// The scale tests are skipped: they do not depend on the kernel and take minutes here.
 #[test]
-fn the_data_path_does_on_the_shipped_kernel_what_its_tests_say() -> anyhow::Result<()> {
+fn dataplane_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
     let modules = "$($b sed -n -E 's/^load (data|late) //p' index)";
     run("PODIUM_DATAPLANE_TESTS", modules, "--skip scale::")
 }
 
 #[test]
-fn mirrors_do_on_the_shipped_kernel_what_their_tests_say() -> anyhow::Result<()> {
+fn mirror_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
     let modules = "loop raid1 dm_multipath dm_round_robin nvme_tcp nvmet_tcp";
     run("PODIUM_MIRROR_TESTS", modules, "")
 }
 
-/// What stands beside the shipped initramfs.
+/// Builds the cpio archive that is added to the shipped initramfs.
 fn archive(tests: &Path, init: String) -> anyhow::Result<Vec<u8>> {
     let tree =
         debian::unpack(&project().join(".podium/cache"), "busybox-static", &["busybox-static"])?;
@@ -73,7 +71,7 @@ fn archive(tests: &Path, init: String) -> anyhow::Result<Vec<u8>> {
     Ok(cpio::write(&nodes))
 }
 
-/// The test program that a variable names.
+/// Boots a VM that runs the test binary named by the environment variable.
 fn run(variable: &str, modules: &str, arguments: &str) -> anyhow::Result<()> {
     let tests = std::env::var_os(variable).map(PathBuf::from);
     let tests =
@@ -82,7 +80,7 @@ fn run(variable: &str, modules: &str, arguments: &str) -> anyhow::Result<()> {
     let os = OsImage::open(&image()?)?;
     let folder = tempfile::tempdir()?;
     let (initramfs, console) = (folder.path().join("initramfs"), folder.path().join("console"));
-    // The kernel takes archives one after the other; each starts at a multiple of four bytes.
+    // The kernel accepts concatenated archives, each aligned to four bytes.
     let mut bytes = archive(&tests, init)?;
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes.extend(std::fs::read(os.initramfs())?);

@@ -1,5 +1,5 @@
-//! A machine from no config to none again: it waits, is set up, has its config changed for the better and for the worse, and is reset.
-//! What needs the image for metal is the campaign `metal`'s.
+//! Machine config lifecycle test: initial setup, a valid change, rollback of a bad change, and reset. Tests that need the bare-metal image
+//! are in `podium-e2e bare-metal`.
 
 use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
@@ -22,7 +22,7 @@ const BETTER: &str = "machine:
   taints: [{key: db, effect: PreferNoSchedule}]
   disks: [{name: data, disk: {minSize: 1GiB}}]";
 
-/// It says what the machine has of [`BETTER`].
+/// A pod that prints the effects of [`BETTER`] on the machine.
 const WITNESS: &str = "
 apiVersion: v1
 kind: Pod

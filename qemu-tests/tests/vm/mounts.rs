@@ -1,6 +1,4 @@
-//! Mounts and process limits of containers.
-//!
-//! A disk that somebody has mounted in a pod's folder outlives whatever removes the pod.
+//! Tests of container mounts and process limits, including that pod cleanup never erases a disk mounted in the pod's directory.
 
 use std::fs::File;
 use std::process::Command;
@@ -11,7 +9,7 @@ use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank};
 use serde_json::Value;
 
-/// `victim` has a folder of its own; `root` sees the machine's processes and disks, and what it mounts in `/var`, the machine sees.
+/// `victim` has a volume directory. `root` sees the machine's processes and disks, and its mounts in `/var` propagate to the machine.
 const PODS: &str = "
 apiVersion: v1
 kind: Namespace
@@ -98,7 +96,7 @@ fn root(rig: &Rig, script: &str) -> anyhow::Result<String> {
     rig.kubectl.run(&["exec", "root", "--", "sh", "-c", script])
 }
 
-/// The victim's folders, as `root` sees them.
+/// The volume directories of `victim`, as `root` sees them.
 const FOLDERS: &str = "/node/var/lib/podium/pods/*/volumes/data";
 
 fn a_disk_is_mounted_in_a_pods_folder(rig: &mut Rig) -> anyhow::Result<()> {
@@ -112,7 +110,7 @@ fn a_disk_is_mounted_in_a_pods_folder(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How often the agent has said that it leaves the folder.
+/// Counts the agent's log lines about leaving the directory in place.
 fn refusals(rig: &mut Rig) -> anyhow::Result<u64> {
     let events = rig.list("/api/v1/namespaces/tenant/events")?;
     let told = events.iter().filter(|it| {
@@ -135,7 +133,7 @@ fn it_outlives_the_pod(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn it_outlives_the_node_program(rig: &mut Rig) -> anyhow::Result<()> {
     let before = refusals(rig)?;
-    // The answer dies with the program that would give it.
+    // The exec fails, because it kills the process that serves it.
     let _ = root(rig, "kill -9 $(pidof node)");
     rig.until("another refusal", |rig| Ok((refusals(rig)? > before).then_some(())))?;
     is_kept(rig)
@@ -161,7 +159,7 @@ fn it_outlives_a_power_cut_amid_the_removal(rig: &mut Rig) -> anyhow::Result<()>
     rig.cluster.machine(0).cut_power()?;
     rig.cluster.power_on()?;
     rig.wait_ready()?;
-    // Nothing is mounted in the pod's folder any more, so that it can go.
+    // The pod's directory has no mounts left, so it can be removed.
     rig.until("the end of the namespace", |rig| {
         Ok((rig.cluster.api()?.get("/api/v1/namespaces/tenant")?.status == 404).then_some(()))
     })?;
@@ -172,7 +170,7 @@ fn it_outlives_a_power_cut_amid_the_removal(rig: &mut Rig) -> anyhow::Result<()>
 }
 
 #[test]
-fn a_disk_in_a_pods_folder_outlives_the_pod() -> anyhow::Result<()> {
+fn pod_cleanup_preserves_disk_mounted_in_pod_directory() -> anyhow::Result<()> {
     let scenarios: [Scenario; 6] = [
         (
             "a container has its mounts, limits and sysctls",
@@ -195,7 +193,7 @@ fn a_disk_in_a_pods_folder_outlives_the_pod() -> anyhow::Result<()> {
     debian::run(command)?;
     let options = ClusterOptions {
         extra_disks: vec![disk],
-        // With more than one disk, it has to be told which may become STATE.
+        // With several disks, the config must name the one for STATE.
         adjust: |config| {
             let state = State { disk: Some("/dev/vda".to_owned()), encryption: None };
             config.machine = Some(Machine { state: Some(state), ..Machine::default() });

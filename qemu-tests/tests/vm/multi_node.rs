@@ -1,6 +1,5 @@
-//! Three machines as one cluster: what runs on them survives what machines and networks do.
-//!
-//! The scenarios share the machines and run in order; each is a function whose name is its claim.
+//! Three-node cluster tests: networking, images, access control, and machine and network failures. The scenarios share the cluster and run
+//! in order.
 
 use podium_local_cluster::ClusterOptions;
 use podium_qemu_tests::scenario::{Rig, Scenario, blank, frozen, native_options};
@@ -19,7 +18,6 @@ mod telemetry;
 mod unauthenticated;
 mod users;
 
-/// The machines.
 const ALL: [u16; 3] = [0, 1, 2];
 
 /// Later parts use the pods that [`network`] and [`failover`] create.
@@ -37,7 +35,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn three_machines_are_one_cluster() -> anyhow::Result<()> {
+    fn three_node_cluster_serves_and_fails_over() -> anyhow::Result<()> {
         let rig = Rig::boot(&native_options("native-multi-node", 3)?)?;
         run(
             rig,
@@ -58,7 +56,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn three_machines_outlive_leaders_power_and_disks() -> anyhow::Result<()> {
+    fn cluster_survives_leader_power_and_disk_failures() -> anyhow::Result<()> {
         let rig = Rig::thaw(&frozen("vm-multi-node-extended")?, 3)?;
         run(
             rig,

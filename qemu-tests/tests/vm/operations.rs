@@ -1,5 +1,5 @@
-//! What keeps a cluster for years, and from thieves, on one machine with the shipped image. What takes more machines or more time is told by
-//! the stories of `podium-e2e operations`.
+//! Single-node tests of backup, join tokens, image verification, key rotation and encryption at rest. `podium-e2e operations` has the
+//! longer tests.
 
 pub(crate) mod backup;
 mod ca_rotation;
@@ -13,7 +13,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn a_cluster_is_kept_for_years() -> anyhow::Result<()> {
+    fn backup_tokens_and_key_rotation_work() -> anyhow::Result<()> {
         let mut rig = Rig::boot(&native_options("native-years", 1)?)?;
         rig.run_chosen(&[
             backup::SCENARIOS,

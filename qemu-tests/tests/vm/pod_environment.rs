@@ -1,7 +1,7 @@
-//! What a pod finds around it: its files and its network, as programs in it see them.
+//! Tests of a pod's network and file systems, as seen from inside the pod.
 //!
-//! The scenarios run in order on one machine; each is a function whose name is its claim. Kernel objects that no pod can
-//! see, as the rules of the table `podium`, have tests of their own beside the code that makes them.
+//! The scenarios run in order on one machine. Kernel state that pods cannot see, such as the nftables table `podium`, is tested in its own
+//! crate.
 
 mod mounts;
 
@@ -15,12 +15,12 @@ use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, native_options};
 use podium_switch::OutsidePort;
 
-/// The port of the gateway behind which the test itself answers.
+/// Gateway port of the test's external HTTP server.
 const OUTSIDE_PORT: u16 = 7080;
-/// What it answers.
+/// Response body of the external server.
 const OUTSIDE_WORD: &str = "from outside";
 
-/// A pod on the machine's own network, with its processes and its disk.
+/// A privileged pod with the machine's network, processes and disk.
 const HOST: &str = "
 apiVersion: v1
 kind: Pod
@@ -141,8 +141,7 @@ fn pods_reach_each_other_by_tcp_and_udp(rig: &mut Rig) -> anyhow::Result<()> {
     udp(rig, ("client", "shell"), &server, 9000)
 }
 
-/// Says a word over UDP from a pod's container, until it comes back: datagrams may be lost, and the echo
-/// listens again only after a pause.
+/// Retries a UDP echo from a container, because datagrams may be lost and the server restarts between clients.
 fn udp(rig: &mut Rig, (pod, container): (&str, &str), to: &str, port: u16) -> anyhow::Result<()> {
     let script = format!("echo word | netcat -u -w 1 {to} {port}");
     rig.until("the word to come back", |rig| {
@@ -197,7 +196,7 @@ fn requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback(
         let page = get(path)?;
         ensure!(page == expected, "{path}: {page:?}");
     }
-    // It leaves the shell by itself.
+    // httpd daemonizes.
     host(rig, "httpd -p 127.0.0.1:8082 -h /www")?;
     ensure!(host(rig, "wget -q -O - http://127.0.0.1:8082/")? == "from the host\n");
     ensure!(get("pods/host:8082").is_err(), "the loopback of the machine is reached");
@@ -205,7 +204,7 @@ fn requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback(
 }
 
 fn a_pod_reaches_its_own_service(rig: &mut Rig) -> anyhow::Result<()> {
-    // Its short name is in its own hosts file, with its own address.
+    // The short name would resolve to the pod's own address through its hosts file.
     let url = "http://server.default.svc.cluster.local/";
     let page = shell(rig, "server", "web", &format!("wget -q -O - {url}"))?;
     ensure!(page == "from the server\n", "{page:?}");
@@ -227,8 +226,7 @@ fn a_service_without_endpoints_refuses_at_once(rig: &mut Rig) -> anyhow::Result<
     Ok(())
 }
 
-/// The API speaks TLS only, and only to clients with a certificate, which busybox has none of: its alert to a client that speaks
-/// plain HTTP (RFC 8446, 6: type 21, two bytes) shows that the path leads there.
+/// busybox cannot authenticate to the API, so the test sends plain HTTP and expects a TLS alert (RFC 8446, 6: type 21, two bytes).
 fn a_pod_reaches_the_api_as_kubernetes_default(rig: &mut Rig) -> anyhow::Result<()> {
     for script in [
         r"printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 10 kubernetes.default 443 | xxd -p",
@@ -246,7 +244,7 @@ fn a_pod_reaches_the_outside_by_name_tcp_and_udp(rig: &mut Rig) -> anyhow::Resul
     let url = format!("http://gateway.podium.test:{OUTSIDE_PORT}/");
     let page = rig.exec(&["wget", "-q", "-O", "-", &url])?;
     ensure!(page == OUTSIDE_WORD, "{page:?}");
-    // The gateway answers those on its own network only, which a pod's address is not.
+    // The gateway only responds to LAN addresses, so this also tests masquerading.
     let found = rig.exec(&["nslookup", "-type=a", "registry.podium.test", "10.77.0.1"])?;
     ensure!(found.contains("Address: 10.77.0.1\n"), "{found}");
     Ok(())
@@ -297,7 +295,7 @@ fn pods_and_services_are_found_by_their_names(rig: &mut Rig) -> anyhow::Result<(
     })
 }
 
-/// Nothing listens at the first of its servers.
+/// The stub domain's first nameserver is unreachable.
 fn a_stub_domain_is_asked_of_its_own_servers(rig: &mut Rig) -> anyhow::Result<()> {
     for (servers, word) in [("", "SERVFAIL"), (", 10.77.0.1", "Address: 10.77.0.1\n")] {
         let head = "apiVersion: podium.dev/v1\nkind: StubDomain\nmetadata: {name: podium.test}";
@@ -308,8 +306,8 @@ fn a_stub_domain_is_asked_of_its_own_servers(rig: &mut Rig) -> anyhow::Result<()
     rig.kubectl.run(&["delete", "stubdomain", "podium.test"]).map(drop)
 }
 
-/// Look-ups go to the DNS address of the pod's own node, which is not tracked. Look-ups alone are counted: probes and clients of
-/// the API come and go meanwhile. One at the gateway, which is tracked, shows that the count would have told.
+/// Queries to node-local DNS must bypass conntrack. Only DNS entries are counted, because other connections vary. A tracked query to the
+/// gateway is the positive control.
 fn a_thousand_look_ups_leave_no_tracked_connection(rig: &mut Rig) -> anyhow::Result<()> {
     let script = "
 tracked() { grep 'dport=53 ' /proc/net/nf_conntrack; }
@@ -361,7 +359,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn pods_have_their_network() -> anyhow::Result<()> {
+    fn pod_networking_services_and_dns_work() -> anyhow::Result<()> {
         let scenarios: [Scenario; 14] = [
             ("pods come to run", pods_come_to_run),
             ("links and routes are as drawn", links_and_routes_are_as_drawn),
@@ -372,7 +370,7 @@ mod native {
             ),
             ("services work from pod and node", services_work_from_pod_and_node),
             ("a pod reaches its own service", a_pod_reaches_its_own_service),
-            // Behind that one: the server's log has these requests as from its own address.
+            // Must follow the hairpin scenario, because the server logs these requests with its own address.
             (
                 "requests to the API are passed on to pods and to no loopback",
                 requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback,

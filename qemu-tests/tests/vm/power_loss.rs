@@ -1,8 +1,7 @@
-//! One machine whose power is cut again and again while clients write.
+//! Crash consistency test: repeated power loss on one machine under API writes.
 //!
-//! A cut here is SIGKILL of QEMU, and a disk whose write cache is lost with it: of what the machine had written since its last
-//! flush, a random choice is there afterwards, down to single sectors ([`podium_local_cluster::write_cache`]). So a write that was
-//! acknowledged before it was flushed shows up as lost. `PODIUM_SEED` repeats the choices of a run, not its timing.
+//! Each cut kills QEMU and randomly drops or tears unflushed writes ([`podium_local_cluster::write_cache`]), which exposes any write
+//! acknowledged before its flush. `PODIUM_SEED` reproduces the random choices, but not the timing.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, channel};
@@ -15,18 +14,18 @@ use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
 use serde_json::{Value, json};
 
-/// Each is a boot.
+/// Number of power cuts in CI; each costs a boot.
 const CUTS: usize = 4;
-/// With `PODIUM_SEED`, as in the campaign `cuts`: enough for some of them to fall between a write and its flush.
+/// Number of cuts with `PODIUM_SEED` (campaign `cuts`): enough for some to fall between a write and its flush.
 const MANY_CUTS: usize = 20;
 const WRITERS: u64 = 3;
-/// Few enough that most writes change an object.
+/// Few enough objects that most writes are updates.
 const OBJECTS_PER_WRITER: u64 = 30;
 const PATH: &str = "/api/v1/namespaces/default/configmaps";
-/// What the machine sent before the cut has reached the writers by then.
+/// Time for responses sent before the cut to reach the writers.
 const IN_TRANSIT: Duration = Duration::from_millis(300);
 
-/// A ConfigMap, as far as a writer cares.
+/// The ConfigMap fields that a writer tracks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Object {
     uid: String,
@@ -46,10 +45,10 @@ impl Object {
     }
 }
 
-/// What the clients know to be true.
+/// The expected state, built from acknowledged writes.
 #[derive(Default)]
 struct Record {
-    /// Each object as it was acknowledged last.
+    /// The last acknowledged version of each object.
     objects: BTreeMap<String, Object>,
     /// Every change of an object, by its revision.
     changes: BTreeMap<u64, (String, Value)>,
@@ -69,7 +68,7 @@ impl Record {
     }
 }
 
-/// What one writer got done before the power was cut.
+/// One writer's results before a power cut.
 struct WriterResult {
     acknowledged: Vec<(String, Object)>,
     /// The name and data of the write that was not answered.
@@ -118,7 +117,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Goes on behind `after`; `None`: the server says that this is too long ago.
+    /// Starts a watch after revision `after`. Returns `None` if that revision is compacted.
     fn start(api: &HttpsClient, after: u64) -> anyhow::Result<Option<Self>> {
         let path = format!("{PATH}?watch=1&resourceVersion={after}");
         let mut events = match api.session()?.watch(&path)? {
@@ -143,7 +142,7 @@ impl Watcher {
         Ok(Some(Self { breaker, thread, events: receive }))
     }
 
-    /// Ends it, and gives what it has seen and nobody has received.
+    /// Stops the watch and returns its unconsumed events.
     fn end(self) -> anyhow::Result<Vec<(u64, String, Value)>> {
         self.breaker.end();
         if self.thread.join().is_err() {
@@ -153,12 +152,12 @@ impl Watcher {
     }
 }
 
-/// The cluster has a ConfigMap of its own in each namespace.
+/// Filters out the ConfigMap that the cluster creates in each namespace.
 fn is_of_a_writer(event: &anyhow::Result<(u64, String, Value)>) -> bool {
     event.as_ref().map_or(true, |(_, name, _)| name.starts_with("writer-"))
 }
 
-/// How the cuts went.
+/// Statistics over all power cuts.
 #[derive(Debug, Default)]
 struct PowerCutStats {
     acknowledged: usize,
@@ -171,14 +170,14 @@ struct PowerCutStats {
     writes_torn_by_disks: u64,
 }
 
-/// The clients, through all cuts.
+/// Client state that persists across power cuts.
 struct Clients {
     chance: Rng,
     record: Record,
     in_flight: Vec<(String, Value)>,
     /// The last revision that the watcher saw.
     seen: u64,
-    /// What it saw when the power was cut, not yet compared with what the machine says.
+    /// Watch events from before the cut that are not yet verified.
     unproven: Vec<(u64, String, Value)>,
     tally: PowerCutStats,
 }
@@ -225,7 +224,7 @@ impl Clients {
         self.prove_what_was_seen()
     }
 
-    /// What the watcher saw before the cut has happened, in that order, and between it nothing else.
+    /// Checks that the events seen before the cut were committed, in order and without gaps.
     fn prove_what_was_seen(&mut self) -> anyhow::Result<()> {
         for (revision, name, data) in std::mem::take(&mut self.unproven) {
             let next = self.record.changes.range(self.seen + 1..).next();
@@ -241,7 +240,7 @@ impl Clients {
         Ok(())
     }
 
-    /// A watch behind the last event that was seen, which shows everything since.
+    /// Resumes the watch after the last seen event, and expects every change since.
     fn watch(&mut self, api: &HttpsClient) -> anyhow::Result<Watcher> {
         let watcher = match Watcher::start(api, self.seen)? {
             Some(watcher) => {
@@ -266,7 +265,7 @@ impl Clients {
         Ok(watcher)
     }
 
-    /// Lets the writers write, and cuts the power in their midst.
+    /// Cuts the power while the writers are active.
     fn write_and_cut(&mut self, rig: &mut Rig) -> anyhow::Result<()> {
         let api = rig.cluster.api()?;
         let watcher = self.watch(&api)?;
@@ -326,7 +325,7 @@ fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::
     clients.seen = list["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
     for cut in 1..=cuts {
         clients.write_and_cut(rig).with_context(|| format!("cut {cut}, seed {seed}"))?;
-        // Now and then the power comes back only for a moment.
+        // Sometimes cut the power again during boot.
         if clients.chance.below(4) == 0 {
             park_timeout(Duration::from_millis(clients.chance.below(8000)));
             clients.cut(rig)?;
@@ -344,7 +343,7 @@ fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::
 }
 
 #[test]
-fn power_cuts_lose_nothing_that_was_acknowledged() -> anyhow::Result<()> {
+fn power_loss_preserves_acknowledged_writes() -> anyhow::Result<()> {
     let scenarios: [Scenario; 1] = [(
         "acknowledged writes and watches outlive power cuts",
         acknowledged_writes_and_watches_outlive_power_cuts,

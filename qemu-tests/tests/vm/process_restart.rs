@@ -1,7 +1,6 @@
-//! One machine whose programs are killed: containers, shims, and the node program itself.
+//! Tests that kill containers, shims and the node daemon, and check their recovery.
 //!
-//! The killer is a privileged pod that sees the machine's processes. The scenarios run in order on one machine; each is a
-//! function whose name is its claim.
+//! A privileged `hostPID` pod sends the signals. The scenarios run in order on one machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -12,8 +11,7 @@ use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, na
 use podium_qemu_tests::terminal::Terminal;
 use serde_json::Value;
 
-/// How often the node program is killed.
-/// Unless `PODIUM_KILLS` asks for more, as `make long` does.
+/// Default number of node daemon kills. `PODIUM_KILLS` overrides it in `make long`.
 const NODE_KILLS: usize = 5;
 
 const KILLER: &str = "
@@ -31,7 +29,7 @@ spec:
     securityContext: {privileged: true}
 ";
 
-/// Its containers are found by what their commands are called.
+/// A pod whose containers are identified by their command lines.
 const VICTIM: &str = "
 apiVersion: v1
 kind: Pod
@@ -54,7 +52,7 @@ spec:
   - {name: two, image: busybox, imagePullPolicy: IfNotPresent, command: [sh, -c, 'sleep 2000003 & wait']}
 ";
 
-/// `lines` says its process and a number five times a second; `ender` ends with code 7 when it is told to.
+/// `lines` prints its PID and a counter five times a second. `ender` exits with code 7 on SIGUSR1.
 const WRITER: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -72,7 +70,7 @@ spec:
     command: [sh, -c, "trap 'exit 7' USR1; while :; do sleep 3000001 & wait; done", ender-mark]
 "#;
 
-/// Ends the ender while no node program lives longer than it takes to find and kill it, and says the times before and after.
+/// Stops `ender` while continuously killing the node daemon, and prints the times before and after.
 const END_WITHOUT_NODE: &str = r#"
 ender=$(ps -o pid,args | grep "ender-[m]ark" | while read pid rest; do echo $pid; done)
 date -u +%Y-%m-%dT%H:%M:%SZ
@@ -83,10 +81,10 @@ date -u +%Y-%m-%dT%H:%M:%SZ
 echo told
 "#;
 
-/// Which pod has which address, where the killer sees it.
+/// The node's IPAM state file, as seen from the killer pod.
 const ADDRESSES: &str = "/proc/1/root/var/lib/podium/network/addresses.json";
 
-/// What tells one start of a container from another.
+/// The identity of one container run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Start {
     pod_uid: String,
@@ -112,7 +110,7 @@ fn starts(rig: &Rig) -> anyhow::Result<BTreeMap<(String, String), Start>> {
     Ok(found)
 }
 
-/// Waits until every one of these containers runs, having been restarted so often, and the pod is Ready again.
+/// Waits until these containers have restarted `count` times and the pod is Ready.
 fn wait_restarted(rig: &mut Rig, pod: &str, containers: &[&str], count: i64) -> anyhow::Result<()> {
     rig.until(&format!("restarts of {pod}"), |rig| {
         let all = starts(rig)?;
@@ -130,7 +128,7 @@ fn kill(rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
     rig.kubectl.run(&[&["exec", "killer", "--"], arguments].concat())
 }
 
-/// The machine's processes whose command lines hold all these words.
+/// Returns the PIDs whose command lines contain all of `words`.
 fn processes(rig: &Rig, words: &[&str]) -> anyhow::Result<BTreeSet<String>> {
     let listed = kill(rig, &["ps", "-o", "pid,args"])?;
     let lines = listed.lines().filter(|line| words.iter().all(|word| line.contains(word)));
@@ -170,7 +168,7 @@ fn exec_gives_a_terminal(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// It says more than all that is between it and kubectl can hold.
+/// The output exceeds all buffers between the container and kubectl.
 fn run_feeds_a_program_and_shows_all_that_it_says(rig: &mut Rig) -> anyhow::Result<()> {
     let pod = ["run", "once", "--rm", "-i", "--quiet", "--restart=Never", "--image=busybox"];
     let program =
@@ -181,7 +179,7 @@ fn run_feeds_a_program_and_shows_all_that_it_says(rig: &mut Rig) -> anyhow::Resu
     let end = run.wait_with_output()?;
     let numbers: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     let said = String::from_utf8(end.stdout)?;
-    // kubectl may add that the pod is gone.
+    // kubectl may append a pod deletion message.
     ensure!(end.status.success() && said.starts_with(&(numbers + "done\n")), "{}", said.len());
     Ok(())
 }
@@ -251,7 +249,7 @@ fn containers_outlive_the_node_program(rig: &mut Rig) -> anyhow::Result<()> {
             let node = kill(rig, &["pidof", "node"])?.trim().to_owned();
             Ok((!killed.contains(&node)).then_some(node))
         })?;
-        // The answer to this dies with the program that would give it.
+        // The exec fails, because it kills the process that serves it.
         let _ = kill(rig, &["kill", "-9", &node]);
         killed.insert(node);
     }
@@ -280,7 +278,7 @@ fn a_spoiled_record_of_addresses_costs_neither_pods_theirs_nor_the_node_its_star
     ensure!(record.contains("\"taken\""), "{record}");
     let before = pod_addresses(rig)?;
     let node = kill(rig, &["pidof", "node"])?;
-    // What a disk may leave of a file: its first half.
+    // Simulate a truncated file.
     let half = (record.len() / 2).to_string();
     kill(rig, &["truncate", "-s", &half, ADDRESSES])?;
     let spoiled = kill(rig, &["cat", ADDRESSES])?;
@@ -290,7 +288,7 @@ fn a_spoiled_record_of_addresses_costs_neither_pods_theirs_nor_the_node_its_star
         let next = kill(rig, &["pidof", "node"])?;
         Ok((next != node).then_some(next))
     })?;
-    // The file was read, and not by chance made anew before.
+    // The quarantined copy proves that the corrupt file was read, and not overwritten first.
     let aside = ADDRESSES.replace(".json", ".damaged");
     let kept = rig.until("the spoiled record", |rig| kill(rig, &["cat", &aside]).map(Some))?;
     ensure!(kept == spoiled, "{kept}");
@@ -304,7 +302,7 @@ fn a_spoiled_record_of_addresses_costs_neither_pods_theirs_nor_the_node_its_star
     Ok(())
 }
 
-/// How many lines the writer has written; all of them by one process, numbered from 1.
+/// Checks that the writer's lines come from one process and are numbered from 1, and returns their count.
 fn no_line_is_missing(rig: &Rig) -> anyhow::Result<usize> {
     let logs = rig.kubectl.run(&["logs", "writer", "-c", "lines"])?;
     let writer = logs.split(' ').next().context("no lines")?.to_owned();
@@ -316,7 +314,7 @@ fn no_line_is_missing(rig: &Rig) -> anyhow::Result<usize> {
 }
 
 fn an_end_without_a_node_program_is_reported_exactly(rig: &mut Rig) -> anyhow::Result<()> {
-    // It outlives the connection that starts it.
+    // Detach the script, so that it survives the exec connection.
     let script = format!("setsid sh -c '{END_WITHOUT_NODE}' >/tmp/told 2>&1 </dev/null &");
     kill(rig, &["sh", "-c", &script])?;
     let told = rig.until("the ender's end", |rig| {
@@ -351,7 +349,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn what_is_killed_comes_back_and_the_rest_stays() -> anyhow::Result<()> {
+    fn killed_processes_restart_without_affecting_others() -> anyhow::Result<()> {
         let scenarios: [Scenario; 8] = [
             ("pods of every kind come to run", pods_of_every_kind_come_to_run),
             ("exec gives a terminal", exec_gives_a_terminal),

@@ -1,4 +1,4 @@
-//! The rig's registry, without any machine.
+//! Tests of the local registry, without machines.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -7,13 +7,13 @@ use std::process::Command;
 use podium_client::https::HttpsClient;
 use podium_local_cluster::registry::Registry;
 
-/// Downloads are shared with the rig's own runs.
+/// Returns the download cache shared with local clusters.
 fn cache() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.podium/cache")
 }
 
 #[test]
-fn it_serves_the_examples_images_by_tls_and_comes_back_on_its_port() {
+fn registry_serves_images_over_tls_and_restarts_on_same_port() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut registry =
         Registry::start(&cache(), folder.path(), Ipv4Addr::new(10, 77, 0, 1)).expect("a registry");
@@ -31,7 +31,7 @@ fn it_serves_the_examples_images_by_tls_and_comes_back_on_its_port() {
 }
 
 #[test]
-fn images_of_an_archive_are_served_by_their_own_names() {
+fn registry_serves_archive_images_by_original_name() {
     let folder = tempfile::tempdir().expect("a folder");
     let gateway = Ipv4Addr::new(10, 77, 0, 1);
     let mut registry = Registry::start(&cache(), folder.path(), gateway).expect("a registry");

@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::{image, podium};
 
-/// It needs the image, and no machine.
+/// Needs the OS image but boots no machine.
 #[test]
-fn a_release_is_whole() -> anyhow::Result<()> {
+fn release_artifacts_are_complete_and_signed() -> anyhow::Result<()> {
     let (work, image) = (tempfile::tempdir()?, image()?.display().to_string());
     let out = work.path().join("release").display().to_string();
     podium(&["release", &out, "--image", &image, "--throw-away-key"])?;

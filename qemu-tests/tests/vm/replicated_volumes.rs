@@ -1,6 +1,5 @@
-//! PostgreSQL on a replicated volume loses its machine three times under a writer, and no transaction that it has acknowledged.
-//!
-//! More losses, and disks that lose what was not flushed: `podium-e2e replicated-volumes`.
+//! Volume failover test: PostgreSQL's machine fails three times under write load without losing an acknowledged transaction. `podium-e2e
+//! volume-failover` adds more failures and volatile disk caches.
 
 mod extended;
 
@@ -10,12 +9,12 @@ use podium_qemu_tests::postgres::{Database, MachineFault};
 use podium_qemu_tests::scenario::Rig;
 
 #[test]
-fn a_database_outlives_its_machine() -> anyhow::Result<()> {
+fn database_survives_three_machine_failures() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&Database::machines("vm-replicated")?)?;
     three_losses(&mut rig).with_context(|| rig.cluster.consoles())
 }
 
-/// Each takes the database to the copy that has caught up after the one before.
+/// Each failure moves the database to the replica that resynchronized after the previous one.
 fn three_losses(rig: &mut Rig) -> anyhow::Result<()> {
     let (database, mut chance) = (Database::start(rig)?, Rng::new(rig.cluster.seed()));
     for loss in [MachineFault::Cable, MachineFault::Pause] {

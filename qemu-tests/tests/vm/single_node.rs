@@ -1,6 +1,4 @@
-//! One machine: the example runs on it with stock kubectl, and survives what machines survive.
-//!
-//! The scenarios run in order on one machine; each is a function whose name is its claim.
+//! Single-node smoke test: the Redis example with stock kubectl, an OOM kill, power loss and shutdown. The scenarios run in order.
 
 use std::time::Duration;
 
@@ -135,7 +133,7 @@ fn the_power_button_ends_the_machine_in_order(rig: &mut Rig) -> anyhow::Result<(
 }
 
 #[test]
-fn the_example_runs_on_one_machine() -> anyhow::Result<()> {
+fn redis_example_runs_on_single_node() -> anyhow::Result<()> {
     let scenarios: [Scenario; 8] = [
         ("the example comes to run", the_example_comes_to_run),
         (

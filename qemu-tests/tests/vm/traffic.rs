@@ -1,5 +1,4 @@
-//! How traffic comes in, and who reaches whom, on two machines with the shipped image. What takes more machines or more time is told by
-//! the stories of `podium-e2e traffic`.
+//! Two-node tests of dual stack, Services, NetworkPolicies, load balancers and the gateway. `podium-e2e traffic` has the longer tests.
 
 mod dual_stack;
 mod gateway;
@@ -23,13 +22,13 @@ mod native {
     use super::*;
 
     #[test]
-    fn traffic_goes_where_it_should() -> anyhow::Result<()> {
+    fn services_policies_and_gateway_route_traffic() -> anyhow::Result<()> {
         let mut options = native_options("native-traffic", 2)?;
         options.wiring.ipv6 = true;
         let mut rig = Rig::boot(&options)?;
         rig.apply(&client_on("client", "n1"))?;
         rig.wait_for_pods("default", &["client"])?;
-        // The first gives the cluster IPv6, which the others use.
+        // The first scenario enables IPv6, which the others use.
         rig.run_chosen(&[
             dual_stack::SCENARIOS,
             services::SCENARIOS,

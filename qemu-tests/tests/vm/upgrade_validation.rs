@@ -1,4 +1,4 @@
-//! Bad upgrades, sent to a machine that has slots: each is refused by its own check, soon, and nothing is written for it.
+//! Upgrade validation test: each invalid image is promptly rejected by the expected check, without writing to the boot partition.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -18,10 +18,10 @@ use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank, image};
 use ring::digest::{SHA256, digest};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
-/// Of real machines; an emulated one has as much more as everything else there.
+/// Rejection deadline on real hardware; scaled for emulation.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// The only one whose signatures count.
+/// Returns the only trusted signing key.
 fn key() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a key")
 }
@@ -34,17 +34,17 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest(&SHA256, bytes).as_ref().try_into().expect("32 bytes")
 }
 
-/// What is sent, and what is said about it.
+/// An upload and its declared metadata.
 struct ImageUpload {
     body: Vec<u8>,
-    /// As the sender has it.
+    /// The length that the sender declares.
     length: usize,
     digest: String,
     signature: Option<String>,
 }
 
 impl ImageUpload {
-    /// An honest one.
+    /// Builds an upload with correct metadata.
     fn of(body: Vec<u8>) -> Self {
         let (length, sum) = (body.len(), sha256(&body));
         let digest = signed_line(&sum).rsplit(' ').next().unwrap_or_default().to_owned();
@@ -56,7 +56,7 @@ fn sign(key: &Ed25519KeyPair, sha256: [u8; 32]) -> String {
     STANDARD.encode(key.sign(signed_line(&sha256).as_bytes()))
 }
 
-/// Sends an image; its bytes only if the machine asks for them. Whoever is refused before that has to begin anew.
+/// Uploads an image, sending the body only if the server asks for it. An early rejection requires a new request.
 fn send(api: &HttpsClient, offer: &ImageUpload) -> anyhow::Result<HttpResponse> {
     let mut session = api.session()?;
     let ImageUpload { body, length, digest, signature } = offer;
@@ -75,7 +75,7 @@ fn send(api: &HttpsClient, offer: &ImageUpload) -> anyhow::Result<HttpResponse> 
     session.answer()
 }
 
-/// The checks that refuse an image.
+/// Returns the names of the checks that rejected an image.
 fn refused_by(answer: &HttpResponse) -> anyhow::Result<Vec<String>> {
     let text = String::from_utf8_lossy(&answer.body);
     ensure!(answer.status == 422, "HTTP {}: {text}", answer.status);
@@ -85,7 +85,7 @@ fn refused_by(answer: &HttpResponse) -> anyhow::Result<Vec<String>> {
     Ok(causes.iter().filter_map(|it| it["reason"].as_str().map(str::to_owned)).collect())
 }
 
-/// The first partition, byte for byte.
+/// Captures the exact contents of the boot partition, for comparison.
 fn boot_partition(disk: &Path) -> anyhow::Result<Vec<u8>> {
     let place = partition(disk, 1)?;
     let mut bytes = vec![0; usize::try_from(place.end - place.start)?];
@@ -93,7 +93,7 @@ fn boot_partition(disk: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// An image whose text about itself is another. It keeps its length.
+/// Replaces text in an image's metadata without changing its length.
 fn altered(image: &[u8], from: &str, to: &str) -> anyhow::Result<Vec<u8>> {
     ensure!(from.len() == to.len(), "{from} and {to} have two lengths");
     let at = image.windows(from.len()).position(|window| window == from.as_bytes());
@@ -103,7 +103,7 @@ fn altered(image: &[u8], from: &str, to: &str) -> anyhow::Result<Vec<u8>> {
     Ok(image)
 }
 
-/// Bad offers, by the check that refuses each.
+/// Returns invalid uploads, each with the check that must reject it.
 fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str, ImageUpload)>> {
     let own = format!("version={}", env!("CARGO_PKG_VERSION"));
     let newer = altered(shipped, &own, "version=0.9.9")?;
@@ -177,7 +177,7 @@ fn bad_upgrades_are_refused_and_nothing_is_written(rig: &mut Rig) -> anyhow::Res
     }
     ensure!(boot_partition(&disk)? == before, "the boot partition has changed");
 
-    // The same, without the harm.
+    // Positive control: the same upload without a defect.
     let own = format!("version={}", env!("CARGO_PKG_VERSION"));
     let good = ImageUpload::of(altered(&shipped, &own, "version=0.9.9")?);
     let answer = send(&api, &good)?;
@@ -189,7 +189,7 @@ fn bad_upgrades_are_refused_and_nothing_is_written(rig: &mut Rig) -> anyhow::Res
 }
 
 #[test]
-fn machine_refuses_bad_upgrades() -> anyhow::Result<()> {
+fn machine_rejects_invalid_upgrade_images() -> anyhow::Result<()> {
     let options = ClusterOptions {
         firmware: Firmware::Uefi,
         adjust: |config| {

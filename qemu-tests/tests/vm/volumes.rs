@@ -1,5 +1,4 @@
-//! Claims and their volumes, on one machine with the shipped image. What takes more machines or more time is told by the stories of
-//! `podium-e2e volumes`.
+//! Single-node tests of PersistentVolumeClaims, `local` volumes and CSI prerequisites. `podium-e2e volumes` has the longer tests.
 
 mod claims;
 mod csi;
@@ -9,7 +8,7 @@ use podium_qemu_tests::scenario::{Rig, frozen};
 
 /// Includes the QEMU smoke test of backups.
 #[test]
-fn claims_get_their_volumes() -> anyhow::Result<()> {
+fn persistent_volumes_work_on_single_node() -> anyhow::Result<()> {
     let mut rig = Rig::thaw(&frozen("vm-disks")?, 1)?;
     rig.run_chosen(&[
         claims::SCENARIOS,

@@ -1,5 +1,5 @@
-//! `examples/workloads.yaml` on the shipped image, with the commands that people type about such workloads. What their controllers decide
-//! is shown by the tests of `podium-controllers`, and under faults by the simulator.
+//! Runs `examples/workloads.yaml` with typical kubectl commands. Controller logic is tested in `podium-controllers`, and under faults in
+//! the simulator.
 
 mod debug_and_resize;
 mod isolation;
@@ -10,7 +10,7 @@ use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, frozen, native_options, project};
 use serde_json::{Value, json};
 
-/// Runs commands of kubectl, each of which has to print these words.
+/// Runs kubectl commands and checks that each output contains its expected text.
 fn type_in(rig: &Rig, commands: &[(&str, &str)]) -> anyhow::Result<()> {
     for (command, words) in commands {
         let said = rig.kubectl.run(&command.split(' ').collect::<Vec<_>>())?;
@@ -51,7 +51,7 @@ fn a_daemon_is_renewed_and_goes_back(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn kubectl_works_with_a_replication_controller(rig: &mut Rig) -> anyhow::Result<()> {
-    // Its pods start side by side, with many volumes each.
+    // The pods start concurrently, each with many volumes.
     let names = || (0..10).map(|number| format!("v{number}"));
     let volumes: Value = names()
         .map(|name| json!({"name": name, "configMap": {"name": "kube-root-ca.crt"}}))
@@ -129,7 +129,7 @@ mod native {
             ("a cron job runs by itself", a_cron_job_runs_by_itself),
         ];
         let mut rig = Rig::boot(&native_options("native-workloads", 1)?)?;
-        // Its minute passes meanwhile.
+        // Create the CronJob first, so that its schedule fires during the other scenarios.
         rig.kubectl.run(&[
             "create",
             "cronjob",

@@ -1,4 +1,4 @@
-//! Learning a cluster's authority from a node, with the token alone (see `podium_init::ca_discovery`).
+//! Token-authenticated discovery of the cluster CA from a node (see `podium_init::ca_discovery`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,10 +16,7 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use super::{HttpsClient, builder};
 
-/// PEM of the authority of the cluster that `token` belongs to, from the node at `address`.
-///
-/// # Errors
-/// There is no node, or it does not hold the token.
+/// Fetches the cluster CA certificate in PEM from the node at `address`. Fails unless the node proves that it holds `token`.
 pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<String> {
     let config =
         builder()?.dangerous().with_custom_certificate_verifier(any_server()).with_no_client_auth();
@@ -35,22 +32,28 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
     let (shown, answer) = https.exchange(&path)?;
     let answer = answer.json()?;
     let field = |name: &str| {
-        answer.get(name).and_then(|it| it.as_str()).with_context(|| format!("no {name}"))
+        answer
+            .get(name)
+            .and_then(|it| it.as_str())
+            .with_context(|| format!("the CA discovery response has no field {name}"))
     };
     let pem = field(ca_discovery::CERTIFICATE_FIELD)?;
     let certificate =
-        CertificateDer::from_pem_slice(pem.as_bytes()).context("the authority's certificate")?;
-    let proof = URL_SAFE_NO_PAD.decode(field(ca_discovery::PROOF_FIELD)?).context("the proof")?;
+        CertificateDer::from_pem_slice(pem.as_bytes()).context("parse the CA certificate")?;
+    let proof = URL_SAFE_NO_PAD
+        .decode(field(ca_discovery::PROOF_FIELD)?)
+        .context("decode the CA discovery proof")?;
     let statement = ca_discovery::statement(&nonce, &sha256(&shown)?, &sha256(&certificate)?);
     if hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, token), &statement, &proof).is_err() {
         bail!(
-            "{address} does not hold this cluster's token: it is another cluster's node, or somebody in between"
+            "{address} does not hold this cluster's token: it belongs to another cluster, or the connection is being \
+             intercepted"
         );
     }
     Ok(pem.to_owned())
 }
 
-/// Takes any certificate from a server that holds its key.
+/// Returns a verifier that accepts any certificate whose private key the server holds.
 #[must_use]
 fn any_server() -> Arc<dyn ServerCertVerifier> {
     Arc::new(UnverifiedServer(Arc::new(rustls::crypto::ring::default_provider())))
@@ -60,7 +63,7 @@ fn sha256(bytes: &[u8]) -> anyhow::Result<[u8; 32]> {
     Ok(digest::digest(&digest::SHA256, bytes).as_ref().try_into()?)
 }
 
-/// Takes any certificate, but only from a server that holds its key: who that server is, the proof tells.
+/// Verifier that accepts any certificate whose private key the server holds. The token proof authenticates the server afterwards.
 #[derive(Debug)]
 struct UnverifiedServer(Arc<CryptoProvider>);
 

@@ -1,4 +1,4 @@
-//! A connection that is kept: many requests one after the other, or a watch.
+//! Keep-alive HTTPS connection for sequential requests or a watch.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -15,11 +15,11 @@ use super::{ANSWER_DEADLINE, HttpResponse, HttpsClient};
 pub struct Session {
     stream: BufReader<StreamOwned<ClientConnection, TcpStream>>,
     host: String,
-    /// Of one answer, or one line.
+    /// Size limit for one response or one line.
     bytes_max: usize,
 }
 
-/// Ends a [`Session`] from another thread: what waits for an answer gets an error.
+/// Handle that closes a [`Session`] from another thread. Pending reads then fail.
 #[derive(Debug)]
 pub struct AbortHandle(TcpStream);
 
@@ -30,10 +30,7 @@ pub struct Events {
 }
 
 impl HttpsClient {
-    /// Opens a connection.
-    ///
-    /// # Errors
-    /// The server is not there or is not trusted.
+    /// Opens a keep-alive connection.
     pub fn session(&self) -> anyhow::Result<Session> {
         let socket = TcpStream::connect_timeout(&self.address, ANSWER_DEADLINE)?;
         socket.set_nodelay(true)?;
@@ -42,11 +39,8 @@ impl HttpsClient {
         Ok(Session { stream, host: self.address.to_string(), bytes_max: usize::MAX })
     }
 
-    /// Opens a connection on which nothing is waited for longer than `limit`. Whole, with its handshake: what fails here has
-    /// sent no request.
-    ///
-    /// # Errors
-    /// As [`HttpsClient::session`].
+    /// Opens a connection with `limit` as its read and write timeout, and completes the TLS handshake. On failure, no request has been
+    /// sent.
     pub fn session_within(&self, limit: Duration) -> anyhow::Result<Session> {
         let mut session = self.session()?;
         let StreamOwned { conn, sock } = session.stream.get_mut();
@@ -60,18 +54,15 @@ impl HttpsClient {
 }
 
 impl AbortHandle {
-    /// Ends the session.
+    /// Closes the session.
     pub fn end(self) {
-        // What has ended already is not connected any more.
+        // Fails harmlessly if the connection is already closed.
         let _ = self.0.shutdown(Shutdown::Both);
     }
 }
 
 impl Session {
-    /// From now on nothing is waited for longer than `wait`, and an answer or a line of more than `bytes_max` is an error.
-    ///
-    /// # Errors
-    /// `wait` is zero.
+    /// Sets the I/O timeout to `wait`, which must not be zero, and limits each response or line to `bytes_max`.
     pub fn limit(&mut self, wait: Option<Duration>, bytes_max: usize) -> anyhow::Result<()> {
         self.bytes_max = bytes_max;
         let socket = &self.stream.get_ref().sock;
@@ -79,18 +70,12 @@ impl Session {
         Ok(socket.set_write_timeout(wait)?)
     }
 
-    /// What ends this session from another thread. Without it an answer is waited for without end.
-    ///
-    /// # Errors
-    /// The process has too many open files.
+    /// Returns a handle that closes this session from another thread, to interrupt a read that has no timeout.
     pub fn breaker(&self) -> anyhow::Result<AbortHandle> {
         Ok(AbortHandle(self.stream.get_ref().sock.try_clone()?))
     }
 
-    /// Sends one request with a JSON body and waits for its answer.
-    ///
-    /// # Errors
-    /// The connection ended before the answer did: the request may have been carried out or not.
+    /// Sends a request with a JSON body and reads the response. After a connection error, the request may or may not have been applied.
     pub fn request(
         &mut self,
         method: &str,
@@ -102,29 +87,20 @@ impl Session {
         self.answer()
     }
 
-    /// Sends these bytes, which may be a request, a part of one, or several.
-    ///
-    /// # Errors
-    /// The connection has ended.
+    /// Sends raw bytes: a request, part of one, or several.
     pub fn say(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let stream = self.stream.get_mut();
         stream.write_all(bytes)?;
         Ok(stream.flush()?)
     }
 
-    /// Waits for the answer to what was said.
-    ///
-    /// # Errors
-    /// The connection ended before the answer did.
+    /// Reads the next response.
     pub fn answer(&mut self) -> anyhow::Result<HttpResponse> {
         let (status, framing) = self.head()?;
         self.body(status, framing)
     }
 
-    /// Waits for the beginning of an answer that goes on. One that has an end, or is not 200, is the inner error.
-    ///
-    /// # Errors
-    /// The connection ended before the answer began.
+    /// Reads the headers of a streaming response. A fixed-length or non-200 response is returned as the inner error.
     pub fn events(mut self) -> anyhow::Result<Result<Events, HttpResponse>> {
         match self.head()? {
             (200, None) => Ok(Ok(Events { session: self, chunk_bytes: 0 })),
@@ -149,17 +125,14 @@ impl Session {
         Ok(HttpResponse { status, body: bytes })
     }
 
-    /// Starts a watch. An answer other than 200 is the inner error.
-    ///
-    /// # Errors
-    /// The connection ended before the answer began.
+    /// Starts a watch. A status other than 200 is returned as the inner error.
     pub fn watch(mut self, path: &str) -> anyhow::Result<Result<Events, u16>> {
         self.send("GET", path, "")?;
         let (status, framing) = self.head()?;
         if status != 200 {
             return Ok(Err(status));
         }
-        ensure!(framing.is_none(), "the watch has a length");
+        ensure!(framing.is_none(), "the watch response is not chunked");
         Ok(Ok(Events { session: self, chunk_bytes: 0 }))
     }
 
@@ -173,7 +146,7 @@ impl Session {
         self.say(request.as_bytes())
     }
 
-    /// The status, and the body's length unless it comes in chunks (RFC 9112, 6.3).
+    /// Reads the headers. Returns the status, and the body length unless the body is chunked (RFC 9112, 6.3).
     fn head(&mut self) -> anyhow::Result<(u16, Option<usize>)> {
         let first = self.line()?;
         let status = first.split(' ').nth(1).context("no status line")?.parse()?;
@@ -192,12 +165,12 @@ impl Session {
     fn line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         self.stream.by_ref().take(u64::try_from(self.bytes_max)?).read_line(&mut line)?;
-        ensure!(line.ends_with('\n'), "the connection has ended");
+        ensure!(line.ends_with('\n'), "the server closed the connection");
         Ok(line.trim_end().to_owned())
     }
 
     fn bear(&self, bytes: usize) -> anyhow::Result<()> {
-        ensure!(bytes <= self.bytes_max, "the answer has more than {} bytes", self.bytes_max);
+        ensure!(bytes <= self.bytes_max, "the response has more than {} bytes", self.bytes_max);
         Ok(())
     }
 
@@ -208,26 +181,17 @@ impl Session {
 }
 
 impl Events {
-    /// What ends this watch from another thread.
-    ///
-    /// # Errors
-    /// The process has too many open files.
+    /// Returns a handle that closes this watch from another thread.
     pub fn breaker(&self) -> anyhow::Result<AbortHandle> {
         self.session.breaker()
     }
 
-    /// Waits for the next event; `None`: the server ended the watch.
-    ///
-    /// # Errors
-    /// The connection ended, or what comes is no event.
+    /// Reads the next watch event, or `None` when the server ends the watch.
     pub fn next_event(&mut self) -> anyhow::Result<Option<Value>> {
         Ok(self.next_line()?.map(|line| serde_json::from_slice(&line)).transpose()?)
     }
 
-    /// Writes all bytes somewhere, of an answer of which nothing has been read.
-    ///
-    /// # Errors
-    /// The connection ended before the answer did, or they are not taken.
+    /// Copies the whole body to a writer. No part of the body may have been read yet.
     pub fn copy_to(mut self, to: &mut impl std::io::Write) -> anyhow::Result<()> {
         while let length @ 1.. = self.session.chunk_length()? {
             std::io::copy(&mut self.session.stream.by_ref().take(u64::try_from(length)?), to)?;
@@ -236,10 +200,7 @@ impl Events {
         Ok(())
     }
 
-    /// Waits for the next line; `None`: the server ended it.
-    ///
-    /// # Errors
-    /// The connection ended.
+    /// Reads the next line, or `None` at the end of the stream.
     pub fn next_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let mut line = Vec::new();
         loop {
@@ -252,7 +213,7 @@ impl Events {
             self.session.bear(line.len().saturating_add(self.chunk_bytes))?;
             let limit = u64::try_from(self.chunk_bytes)?;
             let read = self.session.stream.by_ref().take(limit).read_until(b'\n', &mut line)?;
-            ensure!(read > 0, "the connection has ended");
+            ensure!(read > 0, "the server closed the connection");
             self.chunk_bytes -= read;
             if self.chunk_bytes == 0 {
                 self.session.line()?;
@@ -270,7 +231,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_server_that_announces_too_much_gets_no_memory_for_it() {
+    fn oversized_response_is_rejected_before_allocation() {
         for answer in [
             "HTTP/1.1 200 OK\r\nContent-Length: 99999999999999\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffff\r\n",
@@ -278,12 +239,12 @@ mod tests {
             let mut session = served(&[answer]).session().expect("connect");
             session.limit(None, 1000).expect("limits");
             let error = session.request("GET", "/", &json!(null)).expect_err("too much");
-            assert_eq!(error.to_string(), "the answer has more than 1000 bytes");
+            assert_eq!(error.to_string(), "the response has more than 1000 bytes");
         }
     }
 
     #[test]
-    fn requests_share_a_connection_and_a_watch_is_read_event_by_event() {
+    fn session_reuses_connection_and_streams_watch_events() {
         let https = served(&[
             "HTTP/1.1 201 Created\r\nContent-Length: 7\r\n\r\n{\"a\":1}",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n{\"b\r\n4\r\n\":2}\r\n0\r\n\r\n",

@@ -1,4 +1,4 @@
-//! The rig as a client of its cluster's API: is it ready, and by which config do people reach it?
+//! API access to a local cluster: readiness checks, clients and kubeconfig files.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,10 +15,8 @@ use super::Cluster;
 use crate::links::machine_name;
 
 impl Cluster {
-    /// Waits until the API says that the nodes of all machines that are on are Ready; `progress` is called while it waits.
-    ///
-    /// # Errors
-    /// One of them switches itself off, or `limit` passes: the consoles' ends and the last answer are in the error.
+    /// Waits until the nodes of all running machines are Ready, calling `progress` between polls. Fails if a machine powers off or `limit`
+    /// expires; the error includes the console tails and the last response.
     pub fn wait_ready(
         &mut self,
         limit: Duration,
@@ -36,25 +34,24 @@ impl Cluster {
             let ended = machines.iter().find(|index| !on.contains(index));
             if ended.is_some() || Instant::now() > deadline {
                 let why = match (ended, missing) {
-                    (Some(index), _) => format!("{} has switched itself off", machine_name(*index)),
+                    (Some(index), _) => {
+                        format!("{} powered off unexpectedly", machine_name(*index))
+                    }
                     (None, Ok(missing)) => {
                         let names: Vec<_> = missing.into_iter().map(machine_name).collect();
                         format!("not Ready: {}", names.join(", "))
                     }
-                    (None, Err(error)) => format!("the API does not answer: {error:#}"),
+                    (None, Err(error)) => format!("the API server does not respond: {error:#}"),
                 };
                 bail!("not ready after {}s: {why}\n{}", limit.as_secs(), self.consoles());
             }
-            // The API answers at most once a round trip; asking faster only takes the emulated processor's time.
+            // Faster polling would only take CPU time from emulated machines.
             std::thread::park_timeout(Duration::from_millis(200));
         }
     }
 
-    /// Waits until the node of a machine serves by its own word, and all are Ready; gives what PID 1 says of the machine. The cluster
-    /// takes a machine for Ready for a while after it has gone.
-    ///
-    /// # Errors
-    /// `limit` passes: the last answer is in the error.
+    /// Waits until a machine's node daemon reports itself ready and all nodes are Ready. Returns init's report. The Node condition alone is
+    /// not enough, because it stays Ready for a while after a machine fails.
     pub fn wait_served(&mut self, machine: u16, limit: Duration) -> anyhow::Result<Value> {
         let started = Instant::now();
         let path = format!("/apis/podium.dev/v1/machines/{}/report", machine_name(machine));
@@ -65,19 +62,18 @@ impl Cluster {
                 Ok(report) if all_are_ready && report["node"]["report"]["ready"] == true => {
                     return Ok(report);
                 }
-                Ok(report) if started.elapsed() > limit => bail!("it does not serve: {report}"),
+                Ok(report) if started.elapsed() > limit => {
+                    bail!("timed out waiting for the node to become ready: {report}")
+                }
                 Err(error) if started.elapsed() > limit => {
-                    return Err(error).context("it does not serve");
+                    return Err(error).context("timed out waiting for the node to become ready");
                 }
                 Ok(_) | Err(_) => std::thread::park_timeout(Duration::from_millis(200)),
             }
         }
     }
 
-    /// The machines that are on and whose nodes are not Ready.
-    ///
-    /// # Errors
-    /// The API does not answer.
+    /// Returns the running machines whose nodes are not Ready.
     pub fn not_ready(&mut self) -> anyhow::Result<Vec<u16>> {
         let ready = self.ready_addresses()?;
         let mut missing = self.on();
@@ -85,7 +81,7 @@ impl Cluster {
         Ok(missing)
     }
 
-    /// The machines that are on.
+    /// Returns the indices of the running machines.
     pub fn on(&mut self) -> Vec<u16> {
         let on = self
             .machines()
@@ -95,35 +91,23 @@ impl Cluster {
         on.collect()
     }
 
-    /// An HTTPS client of the cluster's API at whichever machine answers, as the administrator.
-    ///
-    /// # Errors
-    /// The node does not prove that it belongs to the cluster.
+    /// Returns an admin client that connects to any responsive API server.
     pub fn api(&mut self) -> anyhow::Result<HttpsClient> {
         self.api_at(self.api_front())
     }
 
-    /// The same, at one machine.
-    ///
-    /// # Errors
-    /// The node does not prove that it belongs to the cluster.
+    /// Returns an admin client for one machine's API server.
     pub fn api_of(&mut self, index: u16) -> anyhow::Result<HttpsClient> {
         self.api_at(self.api_address(index))
     }
 
-    /// Writes the administrator's kubeconfig and returns its path. Its server is whichever machine answers.
-    ///
-    /// # Errors
-    /// The node does not prove that it belongs to the cluster, or the file cannot be written.
+    /// Writes the admin kubeconfig, which connects to any responsive API server, and returns its path.
     pub fn write_kubeconfig(&mut self) -> anyhow::Result<PathBuf> {
         let path = self.layout().kubeconfig();
         self.write_kubeconfig_for(self.api_front(), path)
     }
 
-    /// Writes a kubeconfig whose server is one machine, and returns its path.
-    ///
-    /// # Errors
-    /// The node does not prove that it belongs to the cluster, or the file cannot be written.
+    /// Writes an admin kubeconfig for one machine's API server and returns its path.
     pub fn write_kubeconfig_of(&mut self, index: u16) -> anyhow::Result<PathBuf> {
         let path = self.layout().machine(index).join("kubeconfig");
         self.write_kubeconfig_for(self.api_address(index), path)
@@ -140,15 +124,12 @@ impl Cluster {
         Ok(path)
     }
 
-    /// PEM of the authority of the cluster that a machine belongs to, as the machine itself proves it now.
-    ///
-    /// # Errors
-    /// The machine does not answer, or does not hold the token.
+    /// Fetches the cluster CA in PEM from one machine, bypassing the cache. Fails unless the machine holds the token.
     pub fn authority_of(&self, index: u16) -> anyhow::Result<String> {
         cluster_authority(self.api_address(index), self.credentials.token())
     }
 
-    /// Forgets what the rig knows of the cluster, because its machines form another.
+    /// Clears the cached CA, for when the machines bootstrap a new cluster.
     pub fn forget_authority(&mut self) {
         self.authority = None;
     }
@@ -172,7 +153,7 @@ impl Cluster {
     fn ready_addresses(&mut self) -> anyhow::Result<BTreeSet<String>> {
         let answer = self.api().and_then(|api| api.get("/api/v1/nodes")?.json());
         if answer.is_err() {
-            // Its machines may have formed a new cluster since.
+            // The machines may have bootstrapped a new cluster since the CA was cached.
             self.forget_authority();
         }
         let nodes = answer?;
@@ -184,16 +165,16 @@ impl Cluster {
     }
 }
 
-/// Whom a kubeconfig is for.
+/// The user credentials for a kubeconfig.
 #[derive(Clone, Copy, Debug)]
 pub struct Login<'a> {
-    /// The name, for people.
+    /// The name of the kubeconfig's user entry.
     pub user: &'a str,
     /// The certificate, in PEM.
     pub certificate_pem: &'a str,
-    /// Its key, in PEM.
+    /// The private key, in PEM.
     pub key_pem: &'a str,
-    /// Where commands look that name no namespace.
+    /// The default namespace.
     pub namespace: Option<&'a str>,
 }
 
@@ -212,10 +193,7 @@ pub fn kubeconfig(
     kubeconfig_for(login, name, server, authority_pem)
 }
 
-/// A kubeconfig with everything in it, so that it can be moved.
-///
-/// # Errors
-/// None that is known.
+/// Builds a self-contained kubeconfig with embedded certificates and key.
 pub fn kubeconfig_for(
     login: Login<'_>,
     name: &str,

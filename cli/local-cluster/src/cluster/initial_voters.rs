@@ -1,4 +1,4 @@
-//! Selection of the machines that may form the cluster, so that a rig never forms two.
+//! Selection of the machines that may bootstrap a local cluster, so that they never form two clusters.
 
 use anyhow::ensure;
 
@@ -38,7 +38,7 @@ mod tests {
     use crate::topology::Subnet;
 
     #[test]
-    fn founders_are_too_few_for_two_clusters() -> anyhow::Result<()> {
+    fn initial_voters_are_too_few_for_two_clusters() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let layout = Layout::new(directory.path(), "demo")?;
         let join_only = |machines, expect, nat: &[u16]| {

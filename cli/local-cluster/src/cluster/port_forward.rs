@@ -1,4 +1,4 @@
-//! Ports of the host that lead to a port of the cluster's machines, such as a Service's `nodePort`.
+//! Port forwarding from the host to the cluster's machines, for example to a Service's `nodePort`.
 
 use std::fmt;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -8,12 +8,10 @@ use anyhow::Context as _;
 
 use super::Cluster;
 
-/// `8080:30080`: a port of 127.0.0.1, and the port of every machine to which it leads.
+/// A port mapping such as `8080:30080`, from 127.0.0.1 to the machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortForward {
-    /// On the host.
     pub host: u16,
-    /// On the machines.
     pub machine: u16,
 }
 
@@ -25,8 +23,7 @@ impl FromStr for PortForward {
         let ports = text
             .split_once(':')
             .and_then(|(host, machine)| Some(Self { host: port(host)?, machine: port(machine)? }));
-        ports
-            .context("a port of this host, a colon, and a port of the machines, such as 8080:30080")
+        ports.context("expected HOST_PORT:MACHINE_PORT, such as 8080:30080")
     }
 }
 
@@ -37,10 +34,7 @@ impl fmt::Display for PortForward {
 }
 
 impl Cluster {
-    /// Opens a port of 127.0.0.1 that leads to whichever machine answers.
-    ///
-    /// # Errors
-    /// The host's port is taken.
+    /// Listens on 127.0.0.1 and forwards to any responsive machine. Fails if the host port is in use.
     pub fn forward(&self, ports: PortForward) -> anyhow::Result<SocketAddr> {
         let machines = self.addresses.iter().map(|it| SocketAddrV4::new(*it, ports.machine));
         let opened = self.switch.forward_to_any(ports.host, machines.collect());
@@ -53,7 +47,7 @@ mod tests {
     use super::PortForward;
 
     #[test]
-    fn a_forward_is_two_ports() {
+    fn port_forward_parses_two_ports() {
         let forward: PortForward = "8080:30080".parse().expect("two ports");
         assert_eq!(forward, PortForward { host: 8080, machine: 30_080 });
         assert_eq!(forward.to_string(), "8080:30080");

@@ -10,7 +10,6 @@ use crate::links::LinkEnd;
 use crate::{Provider, native};
 
 impl Cluster {
-    /// How the machines run.
     #[must_use]
     pub fn provider(&self) -> Provider {
         if self.native.is_some() { Provider::Native } else { Provider::Qemu }

@@ -1,7 +1,7 @@
-//! Images in a file, as `docker save`, `podman save`, `ko` and `skopeo` write them: which there are, and what they are called.
+//! Lists the images in an archive from `docker save`, `podman save`, `ko` or `skopeo`.
 //!
-//! Two formats (containers-transports(5)): `docker-archive` lists its images in `manifest.json`, `oci-archive` in `index.json`
-//! (image-spec 1.1). A file that is both is read as the first.
+//! A `docker-archive` lists its images in `manifest.json`, and an `oci-archive` in `index.json` (containers-transports(5), image-spec 1.1).
+//! A file with both is read as a `docker-archive`.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -10,38 +10,34 @@ use std::path::Path;
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
-/// The registry of names without one.
+/// The default registry for unqualified image names.
 const DEFAULT_HOST: &str = "docker.io";
-/// Where an index says what an image is called: first containerd's full name, then the specification's, which may be a tag alone.
+/// Annotations with the image name, in order of preference: containerd's full name, then the OCI name, which may be only a tag.
 const NAMES: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
-/// Lists of images are small; layers are not.
+/// Size limit for `manifest.json` and `index.json`.
 const LIST_BYTES_MAX: u64 = 4 << 20;
 
-/// One image in a file.
+/// An image in an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchivedImage {
-    /// Where it is, in skopeo's words.
+    /// The skopeo reference of the image.
     pub source: String,
-    /// What it is called.
     pub name: Name,
 }
 
-/// An image's name as manifests write it, in full.
+/// A fully qualified image name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Name {
     /// The registry: `docker.io`.
     pub host: String,
-    /// `library/busybox`
+    /// The repository, such as `library/busybox`.
     pub repository: String,
-    /// `latest`
+    /// The tag, such as `latest`.
     pub tag: String,
 }
 
 impl Name {
-    /// Reads a name as a pod's `image`.
-    ///
-    /// # Errors
-    /// It has a digest, or is none.
+    /// Parses a name in the format of a container's `image` field. Digests are rejected.
     pub fn read(text: &str) -> anyhow::Result<Self> {
         ensure!(!text.contains('@'), "{text:?} is a digest, not a name with a tag");
         let (path, tag) = match text.rsplit_once(':') {
@@ -54,24 +50,21 @@ impl Name {
             Some(_) => (DEFAULT_HOST, path.to_owned()),
             None => (DEFAULT_HOST, format!("library/{path}")),
         };
-        ensure!(!repository.is_empty() && !tag.is_empty(), "{text:?} is no image's name");
+        ensure!(!repository.is_empty() && !tag.is_empty(), "{text:?} is not a valid image name");
         Ok(Self { host: host.to_owned(), repository, tag: tag.to_owned() })
     }
 }
 
-/// The images in a file.
-///
-/// # Errors
-/// It is no such file, or an image in it has no name.
+/// Lists the named images in an archive.
 pub fn images(path: &Path) -> anyhow::Result<Vec<ArchivedImage>> {
     let file = path.display().to_string();
-    let lists = lists(path).with_context(|| format!("{file} is no image archive"))?;
+    let lists = lists(path).with_context(|| format!("{file} is not an image archive"))?;
     let found = if let Some(list) = lists.get("manifest.json") {
         docker(list, &file)?
     } else if let Some(index) = lists.get("index.json") {
         oci(index, &file)?
     } else {
-        bail!("{file} is no image archive: it has neither manifest.json nor index.json");
+        bail!("{file} is not an image archive: it has neither manifest.json nor index.json");
     };
     ensure!(
         !found.is_empty(),
@@ -112,7 +105,7 @@ fn oci(index: &Value, file: &str) -> anyhow::Result<Vec<ArchivedImage>> {
     for manifest in index["manifests"].as_array().into_iter().flatten() {
         let annotation = |name: &str| manifest["annotations"][name].as_str();
         let Some(name) = NAMES.iter().copied().find_map(annotation) else { continue };
-        // skopeo finds an image by this annotation, and without it only one that is alone.
+        // skopeo selects an image by this annotation. Without it, the archive must contain only one image.
         let source = match annotation(NAMES[1]) {
             Some(reference) => format!("oci-archive:{file}:{reference}"),
             None => format!("oci-archive:{file}"),
@@ -149,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_images_are_known_by_their_tags() {
+    fn docker_archive_images_are_named_by_tags() {
         let list = json!([
             {"RepoTags": ["app:1", "ghcr.io/me/app:1"]},
             {"RepoTags": null},
@@ -166,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn images_of_the_specification_are_known_by_their_annotations() {
+    fn oci_archive_images_are_named_by_annotations() {
         let list = json!({"manifests": [
             {"annotations": {"org.opencontainers.image.ref.name": "1", "io.containerd.image.name": "docker.io/me/app:1"}},
             {"annotations": {"org.opencontainers.image.ref.name": "example.com/tool"}},
@@ -181,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_named_images_is_refused_with_the_reason() {
+    fn archive_without_named_images_is_rejected() {
         let nameless = archive("manifest.json", &json!([{"RepoTags": null}]));
         let error = images(nameless.path()).expect_err("no name").to_string();
         assert!(error.contains("save it by its name"), "{error}");

@@ -1,6 +1,6 @@
-//! The rig's container images, made from Debian's programs: small, and the same wherever the packages are.
+//! Small, reproducible container images for the local registry, built from Debian packages.
 //!
-//! An image is one layer, written as an OCI layout (image-spec 1.1, image-layout.md) for a tool that pushes it.
+//! Each image has one layer and is written as an OCI layout (image-spec 1.1, image-layout.md) for pushing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -16,7 +16,7 @@ use crate::debian;
 /// The one tag inside a layout.
 pub const LAYOUT_TAG: &str = "image";
 
-/// Redis and every library that it loads; nothing is left to what a package pulls in.
+/// Redis and all its shared libraries; package dependencies are not resolved.
 const REDIS_PACKAGES: [&str; 17] = [
     "redis-server",
     "redis-tools",
@@ -44,24 +44,23 @@ enum Node {
     Link { to: String },
 }
 
-/// An image to be.
+/// The definition of a container image.
 pub struct Image {
     /// The repository, without a registry.
     pub name: &'static str,
-    /// Its tags.
     pub tags: &'static [&'static str],
-    /// What it runs unless a pod says otherwise.
+    /// The default command.
     pub command: Vec<&'static str>,
     folder: &'static str,
     nodes: BTreeMap<String, Node>,
 }
 
-/// What the connections of a scenario need besides busybox: its own netcat knows TCP only.
+/// OpenBSD netcat, because busybox's netcat supports only TCP.
 const NETCAT_PACKAGES: [&str; 4] = ["netcat-openbsd", "libbsd0", "libc6", "libmd0"];
-/// busybox's ping cannot forbid fragments.
+/// iputils ping, because busybox's ping cannot set the don't-fragment flag.
 const PING_PACKAGES: [&str; 5] = ["iputils-ping", "libc6", "libcap2", "libidn2-0", "libunistring2"];
 const IPERF_PACKAGES: [&str; 5] = ["iperf3", "libiperf0", "libsctp1", "libssl3", "libc6"];
-/// Python, and what its library loads for a client of HTTPS.
+/// Python and the libraries that an HTTPS client needs.
 const PYTHON_PACKAGES: [&str; 9] = [
     "python3.11-minimal",
     "libpython3.11-minimal",
@@ -74,10 +73,7 @@ const PYTHON_PACKAGES: [&str; 9] = [
     "zlib1g",
 ];
 
-/// All images of the rig.
-///
-/// # Errors
-/// A package cannot be had.
+/// Returns the images that the local registry preloads.
 pub fn images(cache: &Path) -> anyhow::Result<Vec<Image>> {
     Ok(vec![busybox(cache)?, redis(cache)?])
 }
@@ -102,42 +98,27 @@ fn busybox(cache: &Path) -> anyhow::Result<Image> {
     })
 }
 
-/// busybox, and OpenBSD's netcat as `netcat`, for scenarios: the rig does not load it by itself.
-///
-/// # Errors
-/// A package cannot be had.
+/// Test image with busybox and OpenBSD netcat as `netcat`. Not preloaded.
 pub fn netcat(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/netcat", &NETCAT_PACKAGES, ("bin/nc.openbsd", "bin/netcat"))
 }
 
-/// busybox, and iputils' ping as `iputils-ping`, for scenarios: the rig does not load it by itself.
-///
-/// # Errors
-/// A package cannot be had.
+/// Test image with busybox and iputils ping as `iputils-ping`. Not preloaded.
 pub fn ping(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/ping", &PING_PACKAGES, ("bin/ping", "bin/iputils-ping"))
 }
 
-/// busybox, and bash, which makes connections without a process for each: the rig does not load it by itself.
-///
-/// # Errors
-/// A package cannot be had.
+/// Test image with busybox and bash, which opens connections without forking. Not preloaded.
 pub fn static_bash(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/static-bash", &["bash-static"], ("bin/bash-static", "bin/bash"))
 }
 
-/// busybox, and iperf3, for benchmarks: the rig does not load it by itself.
-///
-/// # Errors
-/// A package cannot be had.
+/// Benchmark image with busybox and iperf3. Not preloaded.
 pub fn iperf(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/iperf3", &IPERF_PACKAGES, ("usr/bin/iperf3", "usr/bin/iperf3"))
 }
 
-/// busybox, and Python, for scenarios: the rig does not load it by itself.
-///
-/// # Errors
-/// A package cannot be had.
+/// Test image with busybox and Python. Not preloaded.
 pub fn python(cache: &Path, name: &'static str) -> anyhow::Result<Image> {
     let (program, library) = ("usr/bin/python3.11", "usr/lib/python3.11");
     let image = busybox_with(cache, "python", &PYTHON_PACKAGES, (program, program))?;
@@ -145,10 +126,7 @@ pub fn python(cache: &Path, name: &'static str) -> anyhow::Result<Image> {
     Image { name, ..image }.with(library, &tree.join(library))
 }
 
-/// busybox, and the libraries of the packages that are unpacked in `tree`.
-///
-/// # Errors
-/// A package cannot be had.
+/// Builds an image with busybox and the shared libraries unpacked in `tree`.
 pub fn busybox_and_libraries(cache: &Path, tree: &Path) -> anyhow::Result<Image> {
     let mut image = busybox(cache)?;
     for folder in ["lib64", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"] {
@@ -157,7 +135,7 @@ pub fn busybox_and_libraries(cache: &Path, tree: &Path) -> anyhow::Result<Image>
     Ok(image)
 }
 
-/// busybox, and one program of these packages with what it loads.
+/// Builds an image with busybox, one binary from these packages, and its libraries.
 fn busybox_with(
     cache: &Path,
     name: &'static str,
@@ -173,10 +151,7 @@ fn busybox_with(
     Ok(image)
 }
 
-/// busybox under another name, with `/etc/label`: its layer is like no other if the label is.
-///
-/// # Errors
-/// A package cannot be had.
+/// Builds a busybox image with `label` in `/etc/label`. A unique label gives a unique layer.
 pub fn labelled(cache: &Path, name: &'static str, label: &str) -> anyhow::Result<Image> {
     let mut image = busybox(cache)?;
     image.nodes.insert("etc/label".to_owned(), Node::Text { text: label.to_owned() });
@@ -198,7 +173,7 @@ fn redis(cache: &Path) -> anyhow::Result<Image> {
     Ok(Image {
         name: "redis",
         tags: &["e2e", "7"],
-        // The server refuses strangers unless it is told that its network is a private one, which a pod's is.
+        // In protected mode, Redis would reject clients from other pods.
         command: vec!["redis-server", "--protected-mode", "no", "--save", ""],
         folder: "/data",
         nodes,
@@ -218,7 +193,7 @@ fn skeleton() -> BTreeMap<String, Node> {
     ])
 }
 
-/// The shared objects directly in `folder`, with their links.
+/// Adds the shared libraries directly in `folder`, with their symlinks.
 fn add_libraries(
     tree: &Path,
     folder: &str,
@@ -242,10 +217,7 @@ fn add_libraries(
 }
 
 impl Image {
-    /// With a file of the host at `path`, or a folder and all that is in it.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Adds a host file or directory tree at `path`.
     pub fn with(mut self, path: &str, from: &Path) -> anyhow::Result<Self> {
         if let Ok(to) = fs::read_link(from) {
             self.nodes.insert(path.to_owned(), Node::Link { to: to.display().to_string() });
@@ -268,10 +240,7 @@ impl Image {
         self.write_layout_as(LAYOUT_TAG, folder)
     }
 
-    /// Writes the image into a file for `podium up --image-archive`, under the name that manifests have for it.
-    ///
-    /// # Errors
-    /// A file cannot be read or written.
+    /// Writes the image as an archive for `podium up --image-archive`, named `reference`.
     pub fn write_archive(&self, reference: &str, file: &Path) -> anyhow::Result<()> {
         let layout = tempfile::tempdir()?;
         self.write_layout_as(reference, layout.path())?;

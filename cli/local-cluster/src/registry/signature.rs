@@ -1,4 +1,4 @@
-//! Signs images of the rig's registry, as `cosign sign --key` does under the tag `sha256-….sig`.
+//! Image signing for the local registry, compatible with `cosign sign --key` (tag `sha256-….sig`).
 
 use std::fs;
 use std::process::Command;
@@ -13,10 +13,7 @@ use super::content::sha256_hex;
 use crate::debian;
 
 impl Registry {
-    /// Signs what a tag means now, in the place of earlier signatures.
-    ///
-    /// # Errors
-    /// There is no such image, or the registry does not take the signature.
+    /// Signs the manifest that the tag currently points to, replacing earlier signatures.
     pub fn sign(&self, repository: &str, tag: &str, key: &KeyPair) -> anyhow::Result<()> {
         let place = format!("docker://{}/{repository}", self.address);
         let mut inspect = Command::new("skopeo");

@@ -1,5 +1,4 @@
-//! What must be the same where a snapshot is loaded. A machine's memory holds a kernel in the midst of its work: it does not
-//! notice that something else is under it, it breaks.
+//! Host compatibility check for restoring a snapshot. A running guest kernel crashes if its virtual hardware changes.
 
 use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -15,18 +14,18 @@ use crate::vm::qemu_version;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct HostRequirements {
-    /// [`OsImage::digest`].
+    /// The OS image's [`OsImage::digest`].
     os_image: String,
-    /// Another version may have other devices.
+    /// The QEMU version, because device models differ between versions.
     qemu: String,
     pub(super) accelerator: Accelerator,
     processor: Option<String>,
-    /// PEM of the authority that the machines believe of the registry; without it there is none.
+    /// The registry CA that the machines trust, in PEM; `None` without a registry.
     pub(super) registry_authority: Option<String>,
 }
 
 impl HostRequirements {
-    /// What there is; `registry` says where the registry is, if there is one.
+    /// Records the current environment. `registry` locates the registry, if there is one.
     pub(super) fn of(
         image: &OsImage,
         accelerator: Accelerator,
@@ -50,7 +49,7 @@ impl HostRequirements {
             let (accelerator, reason) = Accelerator::detect(&image.kernel());
             ensure!(
                 accelerator == Accelerator::Kvm,
-                "it was saved under KVM, and here is {reason}"
+                "the snapshot requires KVM, but this host uses {reason}"
             );
         }
         Ok(())
@@ -58,16 +57,21 @@ impl HostRequirements {
 
     fn compare(&self, here: &Self) -> anyhow::Result<()> {
         if self.os_image != here.os_image {
-            bail!("its machines have booted another image than the one that is here");
+            bail!("the snapshot was saved with another image than the selected one");
         }
-        ensure!(self.qemu == here.qemu, "it was saved by {}, and here is {}", self.qemu, here.qemu);
+        ensure!(
+            self.qemu == here.qemu,
+            "the snapshot was saved by {}, and here is {}",
+            self.qemu,
+            here.qemu
+        );
         if self.processor != here.processor {
             let name = |it: &Option<String>| it.clone().unwrap_or_else(|| "another".to_owned());
             let (saved, here) = (name(&self.processor), name(&here.processor));
-            bail!("it was saved on the processor {saved}, and here is {here}");
+            bail!("the snapshot was saved on the processor {saved}, and here is {here}");
         }
         if self.registry_authority != here.registry_authority {
-            bail!("its machines trust another registry than the one that is here");
+            bail!("the snapshot's machines trust another registry than the local one");
         }
         Ok(())
     }
@@ -78,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn snapshot_mismatch_error_names_the_cause() {
         let saved = HostRequirements {
             os_image: "one".to_owned(),
             qemu: "QEMU 7.2".to_owned(),

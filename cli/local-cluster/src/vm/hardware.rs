@@ -1,4 +1,4 @@
-//! What is plugged into a machine. The default is a virtual machine's; the rest is what QEMU has of metal.
+//! Virtual hardware of a QEMU machine. The default is a typical VM; the other options emulate bare metal.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,35 +8,35 @@ use crate::process::Child;
 
 /// Debian's OVMF, the 4 MiB build.
 const OVMF_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
-/// The same, able to check signatures: another firmware, as far as a TPM can tell.
+/// The Secure Boot build of OVMF. A TPM measures it as different firmware.
 const OVMF_SECURE_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.secboot.fd";
 
-/// A machine's parts. They may be changed while it is off.
+/// A machine's virtual hardware. It can be changed while the machine is off.
 #[derive(Clone, Debug)]
 pub struct Board {
-    /// QEMU's name of its network card.
+    /// The QEMU device name of the NIC.
     pub card: &'static str,
-    /// What its own disk hangs on.
+    /// The bus of the system disk.
     pub bus: Bus,
     /// Whether the hypervisor offers the machine config.
     pub offers_config: bool,
-    /// A medium, which the firmware tries after the disk.
+    /// An installation medium, which follows the disk in the boot order.
     pub medium: Option<(PathBuf, Bus)>,
-    /// How the firmware boots over the network, after the disk.
+    /// The network boot protocol, which follows the disk in the boot order.
     pub netboot: Option<Netboot>,
-    /// Whether it has a screen and a keyboard.
+    /// Whether the machine has a display and a keyboard.
     pub screen: bool,
-    /// Whether its firmware can do Secure Boot. It has no keys at first.
+    /// Whether the firmware supports Secure Boot. It starts with no keys enrolled.
     pub secure_boot: bool,
-    /// The folder of its TPM's memory; another folder is another TPM.
+    /// The TPM state directory. Each directory is a distinct TPM.
     pub tpm: Option<PathBuf>,
-    /// Whether it has a slot for a card that comes and goes while it runs.
+    /// Whether the machine has a slot for NIC hotplug.
     pub slot: bool,
-    /// Whether it has a network card for which no image has a driver.
+    /// Whether the machine has a NIC for which the image has no driver.
     pub strange_card: bool,
     /// The file of a second disk, which can be made to fail.
     pub data_disk: Option<PathBuf>,
-    /// What its serial port is connected to.
+    /// The backend of the serial port.
     pub serial: Serial,
     /// Whether its own disk stops responding after the first 4 KiB, until [`super::Vm::release_disk`].
     pub stalled_disk: bool,
@@ -53,23 +53,21 @@ pub enum Serial {
     None,
 }
 
-/// What a drive hangs on.
+/// The bus that a drive is attached to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bus {
-    /// A hypervisor's own.
     Virtio,
-    /// AHCI. A medium is a CD there.
+    /// AHCI. Installation media appear as a CD.
     Sata,
-    /// PCI.
     Nvme,
-    /// xHCI. A medium is a stick there.
+    /// xHCI. Installation media appear as a USB drive.
     Usb,
 }
 
-/// What the firmware speaks.
+/// A network boot protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Netboot {
-    /// And TFTP.
+    /// PXE with TFTP.
     Pxe,
     /// UEFI's HTTP boot.
     Http,
@@ -111,12 +109,12 @@ impl Bus {
 }
 
 impl Board {
-    /// The firmware's code.
+    /// Returns the path of the OVMF code image.
     pub(super) fn firmware(&self) -> &'static str {
         if self.secure_boot { OVMF_SECURE_CODE } else { OVMF_CODE }
     }
 
-    /// QEMU's arguments for all but the card, the disks and the firmware. `tpm`: the socket of [`Board::start_tpm`].
+    /// Returns the QEMU arguments for everything except the NIC, disks and firmware. `tpm` is the socket of [`Board::start_tpm`].
     pub(super) fn arguments(&self, tpm: &Path) -> Vec<(&'static str, String)> {
         let mut all = Vec::new();
         if let Some((file, bus)) = &self.medium {
@@ -175,7 +173,7 @@ impl Board {
         let mut process = Child::spawn(command)?;
         while !socket.exists() {
             let ended = process.wait_for(std::time::Duration::from_millis(20))?;
-            anyhow::ensure!(ended.is_none(), "swtpm has ended");
+            anyhow::ensure!(ended.is_none(), "swtpm exited during startup");
         }
         Ok(Some(process))
     }

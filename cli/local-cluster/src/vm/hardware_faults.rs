@@ -1,4 +1,4 @@
-//! Hardware that is there and does not do its work: a slow disk, a broken one, a card without a driver.
+//! Hardware fault injection: slow disks, failing disks and NICs without a driver.
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
@@ -7,18 +7,15 @@ use super::Vm;
 
 /// Realtek's RTL8139 (10ec:8139), which no server has had for twenty years.
 pub(super) const STRANGE: &str = "rtl8139";
-/// What QEMU is to call that card, and the slot for it.
+/// QEMU device IDs of the unsupported NIC and its slot.
 pub(super) const CARD: &str = "strange-card";
 pub(super) const SLOT: &str = "spare-slot";
-/// What it is to call the second disk, and the file under that.
+/// QEMU node names of the second disk and its backing file.
 pub(super) const DATA: &str = "data";
 pub(super) const DATA_FILE: &str = "data-file";
 
 impl Vm {
-    /// Has its [second disk](super::Board::data_disk) answer every read, write and flush with an error, until it is switched off.
-    ///
-    /// # Errors
-    /// It is off, has no such disk, or QEMU refuses.
+    /// Makes every read, write and flush of the [second disk](super::Board::data_disk) fail until power-off.
     pub fn break_data_disk(&mut self) -> anyhow::Result<()> {
         // The event `none` happens once, when the layer is opened.
         let always = json!([{"event": "none", "errno": 5}]);
@@ -28,10 +25,7 @@ impl Vm {
         self.order("blockdev-reopen", json!({"options": [above]}))
     }
 
-    /// Lets its own disk do so many reads and writes a second, until it is switched off; `None`: as many as it can.
-    ///
-    /// # Errors
-    /// It is off, or QEMU refuses.
+    /// Limits the system disk's IOPS until power-off. `None` removes the limit.
     pub fn throttle_disk(&mut self, requests: Option<u32>) -> anyhow::Result<()> {
         let limits = json!({
             "device": "disk0", "iops": requests.unwrap_or(0),
@@ -40,21 +34,16 @@ impl Vm {
         self.order("block_set_io_throttle", limits)
     }
 
-    /// How much it has written to its own disk since it was switched on.
-    ///
-    /// # Errors
-    /// It is off, or QEMU does not say.
+    /// Returns the bytes written to the system disk since power-on.
     pub fn written_bytes(&mut self) -> anyhow::Result<u64> {
         let running = self.running.as_mut().context("the machine is off")?;
         let all = running.qmp.command("query-blockstats", json!({}))?;
         let own = all.as_array().and_then(|all| all.iter().find(|it| it["device"] == "disk0"));
-        own.and_then(|it| it["stats"]["wr_bytes"].as_u64()).context("QEMU does not count")
+        own.and_then(|it| it["stats"]["wr_bytes"].as_u64())
+            .context("QEMU reported no write statistics for the disk")
     }
 
-    /// Puts the card in or takes it out: at once if the machine is on and its board has a slot, else at its next boot.
-    ///
-    /// # Errors
-    /// QEMU refuses.
+    /// Attaches or detaches the unsupported NIC: immediately if the machine is running and has a hotplug slot, otherwise at the next boot.
     pub fn set_strange_card(&mut self, there: bool) -> anyhow::Result<()> {
         if self.board.strange_card != there && self.board.slot && self.is_on() {
             if there {

@@ -1,6 +1,6 @@
-//! A machine's memory and devices as a file: QEMU's own migration, to a file and back.
+//! Saves and restores guest memory and device state through QEMU migration.
 //!
-//! Of a page of zeroes the stream has nine bytes, and zstd leaves nothing of them.
+//! A zero page takes nine bytes in the stream, which zstd compresses away.
 
 use std::fs::File;
 use std::io;
@@ -15,20 +15,17 @@ use serde_json::json;
 
 use super::{QemuProcess, Vm};
 
-/// The host's page cache takes more; QEMU's own limit is for networks.
+/// Raises QEMU's migration bandwidth limit, whose default is meant for networks.
 const BYTES_PER_SECOND: u64 = 10 << 30;
-/// zstd's fastest level: whoever waits for a file that is a tenth smaller waits twice as long.
+/// zstd's fastest level. A 10% smaller file would take twice as long.
 const COMPRESSION: i32 = 1;
-/// QEMU connects at once, or never.
+/// Timeout for QEMU to open the migration stream.
 const CONNECT_LIMIT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
-/// From the stream's end to QEMU's word that it was whole.
+/// Timeout between the end of the stream and QEMU reporting completion.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
 impl Vm {
-    /// Writes the memory and the devices of the machine, which is paused, to `file`. It can go on afterwards.
-    ///
-    /// # Errors
-    /// The machine is off, QEMU refuses or fails, or the file cannot be written.
+    /// Saves a paused machine's memory and device state to `file`. The machine can be resumed afterwards.
     pub(crate) fn save_memory(&mut self, file: &Path) -> anyhow::Result<()> {
         let socket = self.socket("memory");
         let _ = std::fs::remove_file(&socket);
@@ -47,10 +44,7 @@ impl Vm {
         running.wait_until("query-migrate", "completed")
     }
 
-    /// Starts QEMU without booting the machine: [`Self::load_memory`] is to follow.
-    ///
-    /// # Errors
-    /// It is on already, or QEMU does not start; QEMU's words are in the error.
+    /// Starts QEMU waiting for an incoming migration from [`Self::load_memory`].
     pub(crate) fn start_frozen(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_on(), "{} is on already", self.name());
         let mut command = self.qemu()?;
@@ -58,10 +52,7 @@ impl Vm {
         self.start(command)
     }
 
-    /// Gives the machine the memory and the devices of `file`; then it is paused where it was saved.
-    ///
-    /// # Errors
-    /// The file is damaged or another machine's; QEMU's words are in the error.
+    /// Restores memory and device state from `file`. The machine stays paused.
     pub(crate) fn load_memory(&mut self, file: &Path) -> anyhow::Result<()> {
         let loaded = self.feed(file);
         loaded.map_err(|error| self.explained(error)).with_context(|| file.display().to_string())
@@ -69,8 +60,10 @@ impl Vm {
 
     fn feed(&mut self, file: &Path) -> anyhow::Result<()> {
         let running = self.running.as_mut().context("the machine is off")?;
-        let mut pipe =
-            running.process.take_stdin().context("the machine was not started frozen")?;
+        let mut pipe = running
+            .process
+            .take_stdin()
+            .context("the machine is not waiting for an incoming migration")?;
         io::copy(&mut zstd::Decoder::new(File::open(file)?)?, &mut pipe)?;
         drop(pipe);
         running.wait_until("query-status", "paused")?;
@@ -80,7 +73,7 @@ impl Vm {
 }
 
 impl QemuProcess {
-    /// Asks QEMU until the answer's status is `wanted`.
+    /// Polls QEMU until the query returns the status `wanted`.
     fn wait_until(&mut self, query: &str, wanted: &str) -> anyhow::Result<()> {
         let started = Instant::now();
         loop {
@@ -89,7 +82,10 @@ impl QemuProcess {
             if status == wanted {
                 return Ok(());
             }
-            ensure!(status != "failed" && started.elapsed() < END_LIMIT, "QEMU says {answer}");
+            ensure!(
+                status != "failed" && started.elapsed() < END_LIMIT,
+                "QEMU migration failed or timed out: {answer}"
+            );
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
@@ -97,6 +93,9 @@ impl QemuProcess {
 
 fn accept(listener: &UnixListener) -> anyhow::Result<UnixStream> {
     let mut fds = [PollFd::new(listener, PollFlags::IN)];
-    ensure!(poll(&mut fds, Some(&CONNECT_LIMIT))? > 0, "QEMU does not send the machine's memory");
+    ensure!(
+        poll(&mut fds, Some(&CONNECT_LIMIT))? > 0,
+        "timed out waiting for QEMU to send the machine's memory"
+    );
     Ok(listener.accept()?.0)
 }

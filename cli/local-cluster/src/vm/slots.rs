@@ -10,10 +10,7 @@ use podium_init::slots::{BootCounter, Partition, Rename};
 use super::Vm;
 
 impl Vm {
-    /// Has the machine, which is off, try an image when it is switched on.
-    ///
-    /// # Errors
-    /// It is on, or its disk does not take the image.
+    /// Stages an OS image in a boot slot, to be tried at the next boot. The machine must be off.
     pub fn put(
         &mut self,
         version: OsVersion,
@@ -27,10 +24,7 @@ impl Vm {
         Ok(partition.rename(&[Rename { image, tries: Some(tries) }])?)
     }
 
-    /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
-    ///
-    /// # Errors
-    /// It is on, or its disk has no such version.
+    /// Marks a version as successfully booted, so that it is a rollback target. The machine must be off.
     pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
         let mut partition = self.slots()?;
         let slot = partition.slots().iter().find(|slot| slot.image.version == version);

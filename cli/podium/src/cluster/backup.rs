@@ -1,6 +1,6 @@
-//! `podium backup`: gives a cluster the key of its backups, takes one, and looks into those that there are.
+//! `podium backup`: sets the backup key, and creates, lists and verifies backups.
 //!
-//! When backups are taken by themselves, the BackupPlan says. Bringing one back is [`restore`].
+//! The BackupPlan schedules automatic backups. [`restore`] restores one.
 
 pub(crate) mod restore;
 mod source;
@@ -29,9 +29,9 @@ use source::{KeyFile, Source, runtime};
 const PLAN: &str = "/apis/podium.dev/v1/backupplans/cluster";
 /// The first backup of large volumes takes hours.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
-/// Between two looks at the plan.
+/// Poll interval for the BackupPlan's status.
 const PAUSE: Duration = Duration::from_millis(500);
-/// For a worker's connection, and each of its bytes.
+/// Connect and read timeout for a worker.
 const WORKER_PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
@@ -52,7 +52,7 @@ pub(crate) enum Command {
     TakeOver(ClusterArgs),
 }
 
-/// Which key.
+/// Options of `podium backup key`.
 #[derive(Debug, Args)]
 pub(crate) struct SetKeyArgs {
     /// Key file. Store it outside the cluster: backups cannot be read without it.
@@ -64,7 +64,7 @@ pub(crate) struct SetKeyArgs {
     at: ClusterArgs,
 }
 
-/// Where to.
+/// Options of `podium backup save`.
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
     /// Output file, written once the backup is complete and verified.
@@ -75,7 +75,7 @@ pub(crate) struct SaveArgs {
     at: ClusterArgs,
 }
 
-/// From which worker, and where to.
+/// Options of `podium backup fetch`.
 #[derive(Debug, Args)]
 pub(crate) struct FetchArgs {
     /// Output file, written once the backup is complete and verified.
@@ -112,7 +112,7 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
     let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
     if let Some(held) = held["fingerprint"].as_str().filter(|held| !is_same(held) && !replace) {
         anyhow::bail!(
-            "the cluster has another key, {held}; --replace gives it this one for the backups to come"
+            "the cluster already has the backup key {held}; pass --replace to use this key for future backups"
         );
     }
     let key = match own {
@@ -127,7 +127,7 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
     api::json(&api.request("PUT", &path(wire::KEY), "text/plain", key.text().as_bytes())?)?;
     let (fingerprint, file) = (key.fingerprint(), file.display());
     let words = format!(
-        "Backups have the key {fingerprint}. Keep {file} away from the machines: none can be read without it."
+        "The backup key is {fingerprint}. Store {file} outside the cluster: backups cannot be read without it."
     );
     output::tell(&json!({"fingerprint": fingerprint}), words)
 }
@@ -135,7 +135,10 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
 fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     if let Some(held) = api.read(&path(wire::KEY))?["fingerprint"].as_str() {
-        anyhow::ensure!(held == key.fingerprint(), "the cluster has another key, {held}");
+        anyhow::ensure!(
+            held == key.fingerprint(),
+            "the key file does not match the cluster's backup key {held}"
+        );
     }
     keep(file, &key, |to| match api.follow(&path(wire::ARCHIVE))? {
         Ok(stream) => progress::during("taking the backup", || stream.copy_to(to)),
@@ -147,21 +150,22 @@ fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     keep(file, &key, |to| {
         let mut worker = TcpStream::connect_timeout(from, WORKER_PATIENCE).map_err(|error| {
-            ExitReason::Unreachable
-                .because(format!("{from} offers no copy ({error}): is it a worker?"))
+            ExitReason::Unreachable.because(format!(
+                "cannot fetch a backup from {from} ({error}): check that it is a worker"
+            ))
         })?;
         worker.set_read_timeout(Some(WORKER_PATIENCE))?;
         worker.write_all(&key.ticket())?;
-        // No store is so large: what has no end there is cut short.
-        let bytes = progress::during("fetching the copy", || {
+        // The limit exceeds any real store, and stops an endless response.
+        let bytes = progress::during("fetching the backup", || {
             std::io::copy(&mut worker.take(16 << 30), to)
         })?;
-        anyhow::ensure!(bytes > 0, "{from} has no copy of this key");
+        anyhow::ensure!(bytes > 0, "{from} has no backup for this key");
         Ok(())
     })
 }
 
-/// Gives a file its name when it is a backup that can be restored: an older one of that name stays until then.
+/// Verifies the downloaded backup, and only then renames it over the destination.
 fn keep(
     file: &Path,
     key: &Key,
@@ -188,7 +192,7 @@ fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<BackupManifes
     progress::during("checking the backup", || runtime.block_on(rehearse))
 }
 
-/// One that lacks a volume is an error, after it was told.
+/// Prints a backup's summary, and then fails if a volume is missing from it.
 fn tell(root: &BackupManifest) -> anyhow::Result<()> {
     let (object, words) = described(root);
     output::tell(&object, format!("{words}; it can be restored"))?;
@@ -220,7 +224,7 @@ fn show(source: &Source) -> anyhow::Result<()> {
     names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
     if names.is_empty() {
         return Err(ExitReason::NotFound
-            .because(format!("there is no backup of the key {}", key.fingerprint())));
+            .because(format!("no backup found for the key {}", key.fingerprint())));
     }
     let one = |name: &String| match runtime.block_on(reader.root(Some(name))) {
         Ok(root) => described(&root),
@@ -245,18 +249,20 @@ fn now(api: &Api) -> anyhow::Result<()> {
         let wanted =
             match (plan["spec"]["s3"].is_null(), plan["status"]["backup"]["succeeded"].is_null()) {
                 (true, _) => 1,
-                // There is nothing to rehearse.
+                // There is no backup to verify.
                 (false, true) => CONDITIONS.len() - 1,
                 (false, false) => CONDITIONS.len(),
             };
         Ok((said.len() >= wanted).then_some(said))
     };
-    let said =
-        progress::during("the leader follows the plan", || progress::until(PATIENCE, PAUSE, look))?
-            .ok_or_else(|| {
-                ExitReason::Late
-                    .because("it is not done yet: `kubectl get backupplan` says when it is")
-            })?;
+    let said = progress::during("running the BackupPlan", || {
+        progress::until(PATIENCE, PAUSE, look)
+    })?
+    .ok_or_else(|| {
+        ExitReason::Late.because(
+            "timed out waiting for the backup; check its progress with `kubectl get backupplan`",
+        )
+    })?;
     let line = |it: &Value| {
         format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
     };
@@ -265,7 +271,10 @@ fn now(api: &Api) -> anyhow::Result<()> {
         said.iter().map(line).collect::<Vec<_>>().join("\n"),
     )?;
     match said.iter().find(|it| it["status"] != "True") {
-        Some(wrong) => Err(ExitReason::Trouble.because(format!("not {}", text(wrong, "/type")))),
+        Some(wrong) => {
+            Err(ExitReason::Trouble
+                .because(format!("the BackupPlan is not {}", text(wrong, "/type"))))
+        }
         None => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
-//! `podium form`: a cluster of fewer machines than the config expects, because somebody says so.
+//! `podium form`: bootstraps a cluster with fewer machines than `cluster.expect`.
 //!
-//! Machines form a cluster by themselves when as many as `cluster.expect` see each other. When some of them will not come, an
-//! operator names those that there are. All that this needs is the config that they were booted with: its token is the proof.
+//! Machines normally bootstrap once that many have discovered each other. If some will not arrive, an operator lists the rest. The token in
+//! their machine config authenticates the request.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::socket;
 use crate::{output, progress};
 
-/// Which machines.
+/// Options of `podium form`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Machine config that the machines booted with.
@@ -33,12 +33,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let token = config.cluster.token.as_bytes();
     let voters = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);
-    let told = progress::during("speaking to the machines", || {
+    let told = progress::during("contacting the machines", || {
         runtime.block_on(operator::form(token, voters, &options.machines, PeerTimeouts::default()))
     })?;
     let addresses: Vec<String> = options.machines.iter().map(|it| it.ip().to_string()).collect();
     let words = format!(
-        "{} will form a cluster when they see each other; their consoles say so. Then:\n\n  podium kubeconfig --merge --name {} --endpoint {}",
+        "{} will form a cluster once they reach each other; their consoles show the progress. Then run:\n\n  podium kubeconfig --merge --name {} --endpoint {}",
         told.join(", "),
         config.cluster.name,
         addresses.join(",")
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_the_usual_port_unless_it_says_another() {
+    fn machine_address_defaults_to_peer_port() {
         let address = socket::<PORT>;
         assert_eq!(address("10.0.2.11"), Ok(SocketAddr::from(([10, 0, 2, 11], PORT))));
         assert_eq!(address("10.0.2.11:7000"), Ok(SocketAddr::from(([10, 0, 2, 11], 7000))));

@@ -1,6 +1,6 @@
-//! `podium page`: a link to the cluster's web page that signs in as who asks for it, for a while and only to look.
+//! `podium dashboard`: prints a temporary, read-only login link for the current user.
 //!
-//! The pass stands behind the `#`, which a browser sends to no server. What it is good for: `docs/page.md`.
+//! The session token is in the URL fragment, which browsers do not send to servers.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -31,26 +31,27 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let asked =
         api.send("POST", &format!("/page/pass?seconds={}", options.minutes * 60), &Value::Null);
-    let given = asked.with_context(|| format!("no link to {}/page/", api.url()))?;
+    let given =
+        asked.with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
     let link = link(&api.url(), text(&given, "/pass"), api.namespace());
     let (user, ends) = (text(&given, "/user"), text(&given, "/ends"));
     output::tell(&json!({"link": link, "user": user, "ends": ends}), &link)?;
     if !output::is_structured() {
         let (user, minutes) = (output::harmless(user), options.minutes);
         progress::note(format!(
-            "Whoever has this link sees the page as {user} for {minutes} min, and can change nothing."
+            "Anyone with this link has read-only dashboard access as {user} for {minutes} min."
         ));
     }
     if options.open {
-        // It may be the browser itself, and stay.
+        // Do not wait: the opener may be the browser itself.
         let mut opener = Command::new("xdg-open");
         opener.arg(&link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        opener.spawn().context("start xdg-open; open the link yourself")?;
+        opener.spawn().context("cannot start xdg-open; open the link manually")?;
     }
     Ok(())
 }
 
-/// `home` is where somebody begins who may not look everywhere.
+/// Builds the link. `home` is the initial namespace for users without cluster-wide access.
 fn link(server: &str, pass: &str, home: &str) -> String {
     format!("{server}/page/#home={}&pass={}", escaped(home), escaped(pass))
 }
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_but_the_address_is_before_the_fragment() {
+    fn session_token_is_only_in_url_fragment() {
         let link = link("https://10.0.2.11:6443", "a.b-_.c", "shop&pass=x");
         assert_eq!(link, "https://10.0.2.11:6443/page/#home=shop%26pass%3Dx&pass=a.b-_.c");
     }

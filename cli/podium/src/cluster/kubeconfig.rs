@@ -1,4 +1,4 @@
-//! `podium kubeconfig`: the administrator's, made of a cluster's secrets; printed, or merged into the user's own.
+//! `podium kubeconfig`: builds the admin kubeconfig from a cluster's credentials, and prints or merges it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::output;
 
 const ANNOUNCEMENTS: &str = "/apis/podium.dev/v1/announcements";
 
-/// Of which cluster, and where to.
+/// Options of `podium kubeconfig`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Merge it into your kubeconfig as the context `NAME`, and switch to that context.
@@ -30,7 +30,6 @@ pub(crate) struct Options {
     of: SecretsDir,
 }
 
-/// Prints, merges or removes it.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = options.of.name();
     if !options.merge && !options.remove {
@@ -41,7 +40,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let shown = file.display().to_string();
     if options.remove {
         let removed = kubeconfig_merge::remove(&file, name)?;
-        let words = if removed { "is taken out of" } else { "was not in" };
+        let words = if removed { "was removed from" } else { "was not in" };
         let value = json!({"kubeconfig": shown, "removed": removed});
         return output::tell(&value, format!("cluster {name} {words} {shown}"));
     }
@@ -53,19 +52,18 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     )
 }
 
-/// The cluster as `api` reaches it, with more ways to it.
+/// Returns the context of `api` with additional server addresses.
 pub(super) fn portable(api: &Api) -> Context {
     let mut context = api.context().clone();
-    // A cluster that cannot list its machines needs a kubeconfig all the more.
+    // Tolerate errors, because an unhealthy cluster still needs a kubeconfig.
     let machines = api.items(MACHINES).unwrap_or_default();
     let given = api.items(ANNOUNCEMENTS).unwrap_or_default();
     context.set_servers(&with_voters(context.servers(), &machines, &given));
     context
 }
 
-/// Who reaches one machine by its own address reaches the others so. Behind a tunnel or a balancer, those addresses may be strangers'.
-///
-/// An address that a pool has for the API comes first, once a node announces it: kubectl knows no other.
+/// Adds the voters' addresses if the client reaches a machine directly; behind a tunnel or load balancer they could belong to other hosts.
+/// An announced API address from a pool goes first, because kubectl uses only the first server.
 fn with_voters(mut urls: Vec<String>, machines: &[Value], given: &[Value]) -> Vec<String> {
     let at = |ip: &str| {
         let ip: IpAddr = ip.parse().ok()?;
@@ -90,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_are_named_to_those_who_reach_machines_directly() {
+    fn voter_addresses_are_added_only_for_direct_clients() {
         let machines = [(1, true), (2, true), (3, false)].map(|(number, votes)| {
             let address = json!({"type": "InternalIP", "address": format!("10.0.0.{number}")});
             json!({"status": {"voter": votes, "addresses": [address]}})

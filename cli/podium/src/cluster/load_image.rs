@@ -20,14 +20,14 @@ use crate::{output, progress};
 
 mod pull;
 
-/// What is read of a file at once.
+/// Read buffer size.
 const PIECE_BYTES: usize = 256 * 1024;
-/// Machines that are asked at a time; all bytes pass one of them.
+/// Number of concurrent uploads. All of them pass through one API server.
 const AT_ONCE: usize = 16;
-/// A machine says nothing while it unpacks, and an emulated one takes minutes for a gigabyte.
+/// Response timeout. A machine sends nothing while it unpacks, which takes minutes per gigabyte under emulation.
 const LIMIT: Duration = Duration::from_secs(1800);
 
-/// What to load. Without any: what is loaded.
+/// Options of `podium load`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Image names (pulled on this host), `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
@@ -40,7 +40,7 @@ pub(crate) struct Options {
     on: MachineSelection,
 }
 
-/// What to let go.
+/// Options of `podium unload`.
 #[derive(Debug, Args)]
 pub(crate) struct UnloadArgs {
     /// Image name, as in a pod spec.
@@ -58,16 +58,16 @@ struct MachineSelection {
     at: ClusterArgs,
 }
 
-/// Files that are ready to be sent, and what people call them.
+/// Open archives with their display names.
 #[derive(Debug, Default)]
 pub(crate) struct Archives(Vec<(String, File)>);
 
-/// What each machine has answered.
+/// Responses by machine name.
 type LoadResults = Vec<(String, Value)>;
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.called.is_some() && options.archives.len() > 1 {
-        return Err(ExitReason::Usage.because("--as names the image of one archive"));
+        return Err(ExitReason::Usage.because("--as requires exactly one archive"));
     }
     let api = options.on.at.api(dir)?;
     let machines = machines(&api, &options.on.machines)?;
@@ -88,9 +88,9 @@ pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyho
     let had: Vec<&str> = had.map(|(machine, _)| machine.as_str()).collect();
     if had.is_empty() {
         return Err(ExitReason::NotFound
-            .because(format!("{image} is not loaded; `podium load` says what is")));
+            .because(format!("{image} is not loaded; list the loaded images with `podium load`")));
     }
-    let words = format!("{image} goes from {} when the disk is short", had.join(", "));
+    let words = format!("{image} is unpinned on {} and can be garbage-collected", had.join(", "));
     output::tell(&json!({"image": image, "machines": had}), words)
 }
 
@@ -111,7 +111,7 @@ impl Archives {
         Ok(Self(all))
     }
 
-    /// Puts them on all machines of a cluster that has just come up.
+    /// Loads the archives onto all machines of a newly started cluster.
     pub(crate) fn load(&self, api: impl FnOnce() -> anyhow::Result<Api>) -> anyhow::Result<()> {
         if !self.0.is_empty() {
             let api = api()?;
@@ -129,14 +129,14 @@ impl Archives {
         let mut answers = Vec::new();
         for (name, file) in &self.0 {
             let send = || ask(machines, |machine| upload(api, &path(machine, called), file));
-            let sent = progress::during(&format!("the machines take {name}"), send);
+            let sent = progress::during(&format!("uploading {name}"), send);
             answers.extend(sent.with_context(|| name.clone())?);
         }
         Ok(answers)
     }
 }
 
-/// As one file whose length is known. A bundle may have no images.
+/// Opens the source as a single archive of known length. A bundle may have no images.
 fn open(path: &Path) -> anyhow::Result<Option<File>> {
     if Bundle::is_in(path) {
         return Bundle::open(path)?.containers.map_or(Ok(None), |layout| open(&layout));
@@ -148,9 +148,12 @@ fn open(path: &Path) -> anyhow::Result<Option<File>> {
     if path == Path::new("-") {
         std::io::copy(&mut std::io::stdin().lock(), &mut file)?;
     } else if path.is_dir() {
-        ensure!(path.join("index.json").is_file(), "it has no index.json, as an OCI layout has");
+        ensure!(
+            path.join("index.json").is_file(),
+            "the directory is not an OCI layout: it has no index.json"
+        );
         let mut archive = tar::Builder::new(&mut file);
-        // Machines read plain entries alone.
+        // Machines do not support sparse tar entries.
         archive.sparse(false);
         archive.append_path_with_name(path.join("index.json"), "index.json")?;
         archive.append_dir_all("blobs", path.join("blobs"))?;
@@ -161,7 +164,7 @@ fn open(path: &Path) -> anyhow::Result<Option<File>> {
     Ok(Some(file))
 }
 
-/// Those that are named, or else all that are let in.
+/// Returns the named machines, or by default all approved ones.
 fn machines(api: &Api, named: &[String]) -> anyhow::Result<Vec<String>> {
     if !named.is_empty() {
         return Ok(named.to_vec());
@@ -176,7 +179,7 @@ fn path(machine: &str, image: Option<&str>) -> String {
     format!("{MACHINES}/{}/containerimages{query}", escaped(machine))
 }
 
-/// Asks all of them, also when some fail; the error names each of those.
+/// Sends a request to every machine, even if some fail. The error lists each failure.
 fn ask(
     machines: &[String],
     question: impl Fn(&str) -> anyhow::Result<Value> + Sync,
@@ -186,7 +189,7 @@ fn ask(
         std::thread::scope(|scope| {
             let asked: Vec<_> = some.iter().map(|it| scope.spawn(move || question(it))).collect();
             for (machine, asked) in some.iter().zip(asked) {
-                match asked.join().unwrap_or_else(|_| Err(anyhow!("asking has failed"))) {
+                match asked.join().unwrap_or_else(|_| Err(anyhow!("the request thread panicked"))) {
                     Ok(answer) => answers.push((machine.clone(), answer)),
                     Err(error) => failures.push((machine, error)),
                 }
@@ -194,14 +197,14 @@ fn ask(
         });
     }
     let Some((_, first)) = failures.first() else { return Ok(answers) };
-    let mut lines = vec![format!("{} of {} machines fail", failures.len(), machines.len())];
+    let mut lines = vec![format!("{} of {} machines failed", failures.len(), machines.len())];
     lines.extend(failures.iter().map(|(machine, error)| format!("  {machine}: {error:#}")));
     Err(ExitReason::of(first).because(lines.join("\n")))
 }
 
 fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
     let bytes = file.metadata()?.len();
-    // What there is no room for is refused before it is sent.
+    // Lets the machine reject the upload for lack of space before the body is sent.
     let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
     let mut session = api.begin("POST", path, &headers, Some(LIMIT))?;
     let mut answer = session.answer()?;
@@ -211,13 +214,13 @@ fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
             session.say(&piece[..length])?;
             at += length as u64;
         }
-        ensure!(at == bytes, "the file changes while it is read");
+        ensure!(at == bytes, "the file changed during the upload");
         answer = session.answer()?;
     }
     api::json(&answer)
 }
 
-/// Each image with the machines that have it, for programs and for people.
+/// Lists each image with the machines that have it, as JSON and as text.
 fn table(answers: &[(String, Value)]) -> (Vec<Value>, String) {
     let mut having = std::collections::BTreeMap::<_, Vec<&str>>::new();
     for (machine, answer) in answers {
@@ -248,19 +251,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_that_fail_are_named_and_keep_no_other_from_being_asked() {
+    fn load_continues_after_failures_and_names_machines() {
         let machines: Vec<String> = (1..=AT_ONCE + 1).map(|number| format!("n{number}")).collect();
         let full = |machine: &str| match machine {
             "n2" | "n17" => Err(ExitReason::Trouble.because("it is off")),
             _ => Ok(Value::Null),
         };
         let error = ask(&machines, full).expect_err("two fail");
-        assert_eq!(error.to_string(), "2 of 17 machines fail\n  n2: it is off\n  n17: it is off");
+        assert_eq!(error.to_string(), "2 of 17 machines failed\n  n2: it is off\n  n17: it is off");
         assert_eq!(ExitReason::of(&error), ExitReason::Trouble);
     }
 
     #[test]
-    fn a_name_that_means_two_images_has_two_lines() {
+    fn name_with_two_digests_gets_two_rows() {
         let has = |machine: &str, digest: &str| {
             (
                 machine.to_owned(),
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_is_sent_as_an_archive() {
+    fn oci_layout_is_sent_as_archive() {
         let layout = tempfile::tempdir().expect("a folder");
         assert!(open(layout.path()).is_err(), "it is none yet");
         std::fs::create_dir_all(layout.path().join("blobs/sha256")).expect("a folder");

@@ -1,7 +1,7 @@
-//! `podium logs`: what a machine says, and what it said in boots before.
+//! `podium logs`: prints a machine's log, for the current or an earlier boot.
 //!
-//! Of a rig's machine it is the serial console. Otherwise the cluster is asked, which knows it of dead machines too.
-//! With `--pod` it is the log of a pod, which nodes keep for a day after the pod was deleted.
+//! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed machines. `--pod` prints a
+//! pod's log, which nodes keep for a day after deletion.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
-/// Until a console is looked at again: it is a file.
+/// Poll interval for the console log file.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Whose words.
+/// Options of `podium logs`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -55,7 +55,6 @@ impl Options {
     }
 }
 
-/// Prints them.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(pod) = &options.pod {
         return show_pod(&options.at.api(dir)?, pod, options);
@@ -118,6 +117,6 @@ fn ask(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    // Without following, or to hear why not.
+    // Not following, or following failed and this request gets the error.
     output::log(api::text(&api.get(&path)?)?.lines()).map(drop)
 }

@@ -1,6 +1,6 @@
-//! `podium machine` and `podium reset`: from a blank machine to a member, its config while it is one, and back.
+//! `podium machine` and `podium reset`: machine setup, configuration, power control and wiping.
 //!
-//! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`maintenance`]); a member by its name, through the API.
+//! Unconfigured and locked machines are contacted by address ([`maintenance`]), and members by name through the API.
 
 mod apply;
 mod list;
@@ -19,7 +19,7 @@ use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
-/// A machine of a cluster.
+/// Options that select a cluster member.
 #[derive(Debug, Args)]
 pub(crate) struct MachineArgs {
     /// Machine name, as shown by `podium machine list`.
@@ -29,16 +29,16 @@ pub(crate) struct MachineArgs {
 }
 
 impl MachineArgs {
-    /// Where the API has it.
+    /// Returns the Machine's API path.
     pub(super) fn path(&self) -> String {
         format!("{MACHINES}/{}", escaped(&self.machine))
     }
 
-    /// Its object.
+    /// Fetches the Machine object.
     pub(super) fn read(&self, api: &Api) -> anyhow::Result<Value> {
         api.read(&self.path()).map_err(|error| match ExitReason::of(&error) {
             ExitReason::NotFound => ExitReason::NotFound.because(format!(
-                "there is no machine {}; `podium status` shows those that there are",
+                "there is no machine {}; `podium status` lists the machines",
                 self.machine
             )),
             _ => error,
@@ -46,7 +46,7 @@ impl MachineArgs {
     }
 }
 
-/// What to do with a machine.
+/// Subcommands of `podium machine`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List machines with their status, role, address and version.
@@ -77,7 +77,7 @@ pub(crate) enum Command {
     Unlock(maintenance::UnlockArgs),
 }
 
-/// Which machine is let in.
+/// Options of `podium machine approve`.
 #[derive(Debug, Args)]
 pub(crate) struct ApproveArgs {
     #[command(flatten)]
@@ -87,7 +87,7 @@ pub(crate) struct ApproveArgs {
     fingerprint: Option<String>,
 }
 
-/// What a machine forgets.
+/// Options of `podium reset`.
 #[derive(Debug, Args)]
 pub(crate) struct ResetArgs {
     #[command(flatten)]
@@ -110,7 +110,6 @@ struct WipeScope {
     all: bool,
 }
 
-/// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List(at) => list::run(dir, &at),
@@ -127,7 +126,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// A config's text. What is wrong with it is better said here than by a machine.
+/// Reads a machine config and validates it locally.
 pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     let text = crate::config::read_text(path)?;
     config::decode(&text).with_context(|| path.display().to_string())?;
@@ -150,7 +149,7 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
     let found = text(&object, "/spec/newcomer/fingerprint").to_owned();
     ensure!(
         !found.is_empty() && object["spec"]["identityKey"].is_null(),
-        "{name} does not wait for approval"
+        "{name} is not pending approval"
     );
     if let Some(expected) =
         fingerprint.as_ref().filter(|it| !podium_peer::maintenance::is_same(it, &found))
@@ -159,16 +158,17 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
     }
     object["spec"]["newcomer"]["approved"] = json!(true);
     object["spec"]["newcomer"]["refusal"] = Value::Null;
-    // With the version that was read: a machine that has taken the name since is not approved.
+    // The resourceVersion prevents approving another machine that has since taken the name.
     api.send("PUT", &machine.path(), &object)?;
     let hardware = text(&object, "/spec/newcomer/hardware");
     let words = format!(
-        "{name} ({found}) is approved: {hardware}\nIt installs itself if it has to, and joins; `kubectl describe machine {name}` or its console says why, if it does not."
+        "{name} ({found}) is approved: {hardware}\nIt will install Podium if needed and join. If it does not, see \
+         `kubectl describe machine {name}` or its console."
     );
     output::tell(&json!({"machine": name, "fingerprint": found, "hardware": hardware}), words)
 }
 
-/// Has a machine forget something.
+/// Runs `podium reset`.
 pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let word = match what {
@@ -180,14 +180,15 @@ pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyh
     let is_alone = api.items(NODES)?.len() == 1;
     ensure!(
         what.images || !votes || is_alone,
-        "{name} keeps the cluster's state: `podium demote {name}` gives that to another machine first"
+        "cannot wipe {name} while it is a voter: run `podium demote {name}` first"
     );
     api.send("POST", &format!("{}/reset?what={word}", machine.path()), &Value::Null)?;
     let words = if what.images {
-        format!("{name} reboots, and gets its images anew")
+        format!("{name} is rebooting and will pull its images again")
     } else {
         format!(
-            "{name} wipes its disk and reboots; `kubectl delete node/{name} machine/{name}` frees its name, and revokes its tokens: `podium token` lets it in again"
+            "{name} is wiping its disk and rebooting. `kubectl delete node/{name} machine/{name}` frees its name and \
+             revokes its tokens; use `podium token` to let it join again"
         )
     };
     output::tell(&json!({"machine": name, "forgets": word}), words)

@@ -1,4 +1,4 @@
-//! `podium cluster new`: everything that a cluster needs before its first machine boots.
+//! `podium cluster new`: generates a new cluster's credentials and machine configs.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::{cluster_name, output, rig, secret};
 
-/// What to make.
+/// Options of `podium cluster new`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The cluster's name.
@@ -25,7 +25,6 @@ pub(crate) struct Options {
     out: Option<PathBuf>,
 }
 
-/// Makes the secrets and the machine config.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let folder = options.out.clone().unwrap_or_else(|| dir.join("clusters").join(&options.name));
     let config_file = folder.join("machine.yaml");
@@ -45,17 +44,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let Options { name, expect, out } = options;
     let secrets = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
     let words = format!(
-        "\
-{voters}
-  is the config of the first {expect} machines, and of later ones that may vote: docs/metal.md says how they get it.
-{workers}
-  is that of machines which join as workers, and stay so. Both let machines in for 30 days; later ones need `podium token`.
-{key}
-  is the administrator's key. Nobody else has it, and it cannot be got back.
-
-When the machines have formed the cluster, this tells kubectl and podium of it:
-
-  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
+        "{voters}\n  Config for the first {expect} machines and for later voters.\n{workers}\n  Config for worker-only machines. Both configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
         secrets.unwrap_or_default()
     );
     output::tell(&json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}), words)

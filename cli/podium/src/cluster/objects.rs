@@ -1,21 +1,21 @@
-//! What several commands ask of a cluster's objects.
+//! Accessors for API objects that several commands share.
 
 use serde_json::Value;
 
 use crate::connect::Api;
 
-/// Where the API has machines.
+/// API path of the Machine collection.
 pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
-/// And nodes.
+/// API path of the Node collection.
 pub(crate) const NODES: &str = "/api/v1/nodes";
 const LEADER: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/podium-leader";
 
-/// How a pod is, as `kubectl get pods` says it.
+/// A pod's status columns, as in `kubectl get pods`.
 #[derive(Debug, serde::Serialize)]
 pub(crate) struct PodState {
     pub(crate) namespace: String,
     pub(crate) name: String,
-    /// Its phase, or what a container waits for.
+    /// The pod phase, or a container's waiting reason.
     pub(crate) status: String,
     pub(crate) ready: usize,
     pub(crate) containers: usize,
@@ -39,29 +39,29 @@ impl PodState {
     }
 }
 
-/// The machine that leads the cluster; there may be none, and then there is no lease.
+/// Returns the holder of the leader Lease, if any.
 pub(crate) fn leader(api: &Api) -> Option<String> {
     let lease = api.read(LEADER).ok()?;
     Some(text(&lease, "/spec/holderIdentity").to_owned()).filter(|leader| !leader.is_empty())
 }
 
-/// Whether a machine keeps the cluster's state.
+/// Returns whether a Machine is a voter.
 pub(crate) fn votes(machine: &Value) -> bool {
     machine["status"]["voter"] == true
 }
 
-/// Where a machine is in its network; empty if it has not said.
+/// Returns a Machine's address, or an empty string if it has not reported one.
 pub(crate) fn address(machine: &Value) -> &str {
     let found = list(machine, "/status/addresses").iter().find(|it| it["type"] == "InternalIP");
     found.map(|it| text(it, "/address")).unwrap_or_default()
 }
 
-/// A field that is text; empty if it is not there.
+/// Returns the string at a JSON pointer, or an empty string.
 pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// A field that is a list; empty if it is not there.
+/// Returns the array at a JSON pointer, or an empty slice.
 pub(crate) fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }

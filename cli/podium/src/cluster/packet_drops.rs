@@ -1,6 +1,6 @@
-//! `podium drops`: which packets the machines' filters have dropped in the last ten minutes, and why.
+//! `podium drops`: lists the packets that node firewalls and NetworkPolicies dropped in the last ten minutes, with reasons.
 //!
-//! A machine knows addresses; whose they are now is looked up here, as far as the user may see it.
+//! Nodes report addresses. The CLI resolves them to the objects that the user may read.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
-/// Whose drops.
+/// Options of `podium drops`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     _all: super::AllNamespaces,
 }
 
-/// Prints them, the latest first.
+/// Prints the dropped packets, newest first.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let mut machines = options.machines.clone();
@@ -57,11 +57,15 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if lines.is_empty() {
         lines.push("Nothing was dropped in the last ten minutes.".to_owned());
     }
-    lines.extend(silent.iter().map(|(machine, why)| format!("{machine} does not say: {why}")));
+    lines.extend(
+        silent
+            .iter()
+            .map(|(machine, why)| format!("cannot read dropped packets from {machine}: {why}")),
+    );
     output::tell(&json!({"drops": drops, "silent": silent}), lines.join("\n"))
 }
 
-/// Who has which address.
+/// Maps IP addresses to pod, Service and machine names.
 fn names(api: &Api) -> BTreeMap<String, String> {
     let items = |path| api.items(path).unwrap_or_default();
     let called =
@@ -78,7 +82,7 @@ fn names(api: &Api) -> BTreeMap<String, String> {
         let addresses = list(&service, "/spec/clusterIPs").iter().filter_map(Value::as_str);
         names.extend(addresses.map(|it| (it.to_owned(), format!("service {}", called(&service)))));
     }
-    // Last: pods in a machine's network have its addresses.
+    // Machines come last, because host-network pods share their addresses.
     for machine in items(MACHINES) {
         let name = format!("machine {}", text(&machine, "/metadata/name"));
         let addresses = list(&machine, "/status/addresses").iter();
@@ -87,7 +91,7 @@ fn names(api: &Api) -> BTreeMap<String, String> {
     names
 }
 
-/// What a machine has said, with who the ends are and why in words.
+/// Adds endpoint names and a readable reason to a drop report.
 fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -> Value {
     let name = |end| {
         let address = text(dropped, end);
@@ -96,11 +100,11 @@ fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -
     let why = match text(dropped, "/reason") {
         "ingress" => "no NetworkPolicy of the server allows it",
         "egress" => "no NetworkPolicy of the client allows it",
-        "closed" => "the node does not know the pod yet, or any more",
-        "source" => "a pod sent it from an address that is not its own",
-        "stranger" => "it came from outside the cluster, and by no published port",
-        "tunnel" => "it went to the tunnel's port, and came from no node",
-        "copies" => "the port of replicated volumes is for nodes alone",
+        "closed" => "the pod is not yet, or no longer, known to the node",
+        "source" => "a pod sent it with a spoofed source address",
+        "stranger" => "it came from outside the cluster to an unpublished port",
+        "tunnel" => "it was sent to the overlay port by a host that is not a node",
+        "copies" => "only nodes may connect to the volume replication port",
         "metadata" => "the namespace is not labelled podium.dev/cloud-metadata=allow",
         other => other,
     };
@@ -132,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drop_is_told_with_the_names_of_its_ends_and_its_reason() {
+    fn drop_report_includes_endpoint_names_and_reason() {
         let dropped = json!({"source": "192.0.2.7", "destination": "10.244.0.3", "protocol": "TCP", "port": 5432,
             "reason": "ingress", "packets": 3, "secondsAgo": 12});
         let names = BTreeMap::from([("10.244.0.3".to_owned(), "pod shop/db".to_owned())]);

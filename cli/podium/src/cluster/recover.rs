@@ -1,6 +1,6 @@
-//! `podium recover`: most of those who keep the cluster's state are lost, and one of them goes on.
+//! `podium recover`: forces a new cluster from one surviving voter after quorum loss.
 //!
-//! Asks that one first, and says what is known: who is missing, and what may be. Nothing happens before the lost are named.
+//! It first reports the missing voters and the possible data loss, and changes nothing until they are named.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
-/// A node begins anew in seconds. One in an emulator that has much to do takes longer.
+/// Timeout for the node's restart, which takes seconds, or longer under emulation.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Between two questions whether it has.
+/// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where the survivor is, and who is lost.
+/// Options of `podium recover`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -29,7 +29,7 @@ pub(crate) struct Options {
     lost: Vec<String>,
 }
 
-/// Says how the cluster stands, or has it go on.
+/// Reports the quorum status, or performs the recovery.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let found = survey(api.read(PATH)?)?;
@@ -41,39 +41,34 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     progress::note(known(&found));
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
-    // Behind one address there may be several machines.
+    // One address may front several machines.
     let survivor = survey(api.send("POST", &path, &Value::Null)?)?.node;
     let begun = Instant::now();
-    // It may be on its way up.
+    // The node may still be starting.
     let leader = || api.read(PATH).and_then(survey).ok().and_then(|now| now.leader);
-    let what = format!("{survivor} goes on without {}", options.lost.join(", "));
+    let what = format!("recovering on {survivor} without {}", options.lost.join(", "));
     progress::during(&what, || {
         progress::until(PATIENCE, PAUSE, || Ok(leader().filter(|leader| *leader == survivor)))
     })?
     .ok_or_else(|| {
-        ExitReason::Late.because(format!("{survivor} does not lead yet; its console says why"))
+        ExitReason::Late.because(format!(
+            "timed out waiting for {survivor} to become the leader; check its console"
+        ))
     })?;
     let seconds = begun.elapsed().as_secs_f64();
-    let words = format!("The cluster takes writes again, after {seconds:.0} s.");
+    let words = format!("The cluster accepts writes again after {seconds:.0} s.");
     output::tell(&json!({"leader": survivor, "lost": options.lost}), words)
 }
 
 fn survey(said: Value) -> anyhow::Result<QuorumReport> {
-    serde_json::from_value(said).context("what the node says of the cluster")
+    serde_json::from_value(said).context("parse the node's quorum report")
 }
 
 fn known(survey: &QuorumReport) -> String {
     let QuorumReport { here, missing, since, revision, node, .. } = survey;
     let since = since.as_deref().unwrap_or("a moment ago");
     format!(
-        "\
-there      {}
-missing    {}
-no leader  since {since}, or longer if {node} was switched on then: nothing can be written
-
-{node} has everything up to revision {revision}. Without the missing, what they took behind that is lost: at most what was being written
-when they failed, or all that they took without {node} if it was cut off or off before they were.
-",
+        "reachable  {}\nmissing    {}\nno leader  since {since}, or longer if {node} booted then; writes are unavailable\n\n{node} has all data up to revision {revision}. Recovery discards later writes: those in flight when the other voters\nfailed, or all that they committed while {node} was down or partitioned.\n",
         here.join(", "),
         missing.join(", "),
     )
@@ -82,14 +77,7 @@ when they failed, or all that they took without {node} if it was cut off or off 
 fn advice(survey: &QuorumReport) -> String {
     let missing = survey.missing.join(",");
     format!(
-        "
-If they can be repaired, repair them: the cluster goes on by itself when more than half are there. If they are lost, go on without:
-
-    podium recover --lost {missing}
-
-Make sure that they are off, or can reach {node}: where they run and cannot hear of it, they go on as the old cluster. They can come back
-at any time, as new machines: what only they have is deleted then.
-",
+        "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
         node = survey.node,
     )
 }
@@ -99,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_missing_what_may_be_and_the_next_command_are_said() {
+    fn recovery_report_lists_missing_voters_and_next_command() {
         let survey = QuorumReport {
             node: "n1".to_owned(),
             since: Some("2026-11-21T10:34:26Z".to_owned()),

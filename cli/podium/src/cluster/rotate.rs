@@ -1,7 +1,7 @@
-//! `podium rotate`: other keys for the cluster, while everything runs.
+//! `podium rotate`: online rotation of the cluster's CA and keys.
 //!
-//! The cluster carries a rotation on by itself, so a command that is broken off has lost nothing but the renewal of the caller's
-//! kubeconfig, which `podium rotate kubeconfig` makes up for.
+//! The cluster completes a rotation by itself. An interrupted command only misses the kubeconfig update, which `podium rotate kubeconfig`
+//! performs.
 
 mod admin;
 
@@ -23,7 +23,7 @@ use crate::kubeconfig_merge;
 use crate::{output, progress};
 
 const PATH: &str = "/podium/v1/rotation";
-/// A new key signs after some seconds, and after as many more for each leader that dies meanwhile.
+/// Timeout for a new key to become active. It takes seconds, plus as long again for each leader failure.
 const LIMIT: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -44,7 +44,7 @@ pub(crate) enum RotateCommand {
     Kubeconfig(ClusterArgs),
 }
 
-/// How the old authority ends.
+/// Options for CA rotation.
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
     /// Days for which the old CA remains trusted.
@@ -57,7 +57,7 @@ pub(crate) struct CaArgs {
     at: ClusterArgs,
 }
 
-/// How the old tokens end.
+/// Options for token signing key rotation.
 #[derive(Debug, Args)]
 pub(crate) struct TokenKeyArgs {
     /// After a compromise: invalidate all tokens and dashboard sessions immediately. Pods get new tokens within seconds.
@@ -80,9 +80,9 @@ pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
             let keys = signing(&api, "/tokens")?;
             let words = match now {
                 true => {
-                    "All tokens and passes have ended. Pods get others; make anew those that were made by hand."
+                    "All tokens and dashboard sessions are invalid. Pods get new tokens; recreate manually issued ones."
                 }
-                false => "Tokens that were given count until their ends.",
+                false => "Existing tokens stay valid until they expire.",
             };
             output::tell(&keys, format!("{}\n{words}", draw(&keys)))
         }
@@ -101,21 +101,23 @@ fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result
     order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap * 24 * 3600))?;
     let mut keys = signing(&api, "/authority")?;
     let files = renew(&api, &at.kubeconfigs(dir)).context(
-        "the authority is another, but your kubeconfig is not: `podium rotate kubeconfig`",
+        "the CA was rotated, but your kubeconfig was not updated: run `podium rotate kubeconfig`",
     )?;
     let mut words = format!("{}\n{}", draw(&keys), renewed(&files));
     words += match now {
         true => {
-            "People's certificates have ended: `podium user remove` and `podium user add` each of them. Until a kubeconfig has the new \
-             authority, whoever has the old one's key can pass for the cluster: hand it over by a way that you trust.\n"
+            "All user certificates are invalid: run `podium user remove` and `podium user add` for each user. Until \
+             a kubeconfig has the new CA, anyone with the old CA key can impersonate the cluster, so distribute it \
+             over a trusted channel.\n"
         }
         false => {
-            "Before the old one ends, everybody with a kubeconfig runs `podium rotate kubeconfig`, and certificates that were given for a \
-             CertificateSigningRequest are asked for again.\n"
+            "Before the old CA is retired, every user must run `podium rotate kubeconfig`, and certificates issued \
+             through a CertificateSigningRequest must be requested again.\n"
         }
     };
     if !leads_on {
-        words += "The old one is of an earlier version: when it ends, so do clients that know no other. Restart pods that read ca.crt only once.\n";
+        words += "The old CA is from an earlier version, so clients that trust only it will fail when it is retired. Restart \
+         pods that read ca.crt only once.\n";
     }
     keys["kubeconfigs"] = json!(files);
     output::tell(&keys, words)
@@ -125,13 +127,13 @@ fn order(api: &Api, what: &str) -> anyhow::Result<Value> {
     api.send("POST", &format!("{PATH}/{what}"), &Value::Null)
 }
 
-/// The cluster's keys, once none of these waits to sign.
+/// Waits until the new key of this kind is active, and returns the cluster's keys.
 fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
     let mut last = String::new();
     let look = || {
         let keys = match api.read(PATH) {
             Ok(keys) => keys,
-            // A leader may have died, and the next one goes on.
+            // Retry: after a leader failure, the next leader continues the rotation.
             Err(error)
                 if matches!(
                     ExitReason::of(&error),
@@ -143,21 +145,20 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
             }
             Err(error) => return Err(error),
         };
-        last = format!("it waits for {:?}", text(&keys, &format!("{of}/waitsFor")));
+        last = format!("waiting for {:?}", text(&keys, &format!("{of}/waitsFor")));
         let waits = list(&keys, &format!("{of}/keys")).iter().any(|it| it["stage"] == "Announced");
         Ok((!waits).then_some(keys))
     };
-    let found = progress::during("telling everybody of the new key", || {
-        progress::until(LIMIT, PAUSE, look)
-    })?;
+    let found =
+        progress::during("distributing the new key", || progress::until(LIMIT, PAUSE, look))?;
     found.ok_or_else(|| {
         ExitReason::Late.because(format!(
-            "the new key does not sign yet ({last}); `podium rotate status` says when it does"
+            "the new key is not active yet ({last}); check with `podium rotate status`"
         ))
     })
 }
 
-/// Puts the authority, and a person's new certificate, into those of the files that have the old; gives these.
+/// Writes the new CA and user certificate into the files that have the old ones, and returns those files.
 fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let given = order(api, &format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request)))?;
@@ -171,7 +172,7 @@ fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     }
     let tried = Api::new(new.clone()).and_then(|api| api.read("/version"));
     tried.context(
-        "nothing is written, as it would not work: is there a proxy with a certificate of its own?",
+        "the updated kubeconfig cannot connect and was not saved; check for a proxy that terminates TLS",
     )?;
     kubeconfig_merge::follow(files, api.context(), &new)
 }
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_is_told_with_what_becomes_of_it() {
+    fn key_status_shows_each_rotation_phase() {
         let keys = json!({
             "authority": {
                 "keys": [{"id": "a", "stage": "Signs"}, {"id": "b", "stage": "Announced"}],

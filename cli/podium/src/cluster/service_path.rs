@@ -1,5 +1,5 @@
-//! `podium path`: the way of a pod's connections to a Service, and where it ends. Here the objects are read and the steps shown;
-//! [`podium_diagnostics::service_path`] walks.
+//! `podium path`: traces connectivity from a pod to a Service. It fetches the objects and prints the steps that
+//! [`podium_diagnostics::service_path`] computes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,10 +17,10 @@ use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
-/// The API has the first address of Services, and names the tenth.
+/// The API Service has the first address of the Service CIDR, and cluster DNS the tenth.
 const NAMES_AFTER_API: u32 = 9;
 
-/// From where to where.
+/// Options of `podium path`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Client pod.
@@ -34,7 +34,7 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// A Service, and perhaps one of its ports.
+/// A Service and an optional port.
 #[derive(Debug, PartialEq, Eq)]
 struct Target<'a> {
     name: &'a str,
@@ -42,14 +42,14 @@ struct Target<'a> {
     port: Option<&'a str>,
 }
 
-/// Reads, walks, tells, and ends with a code that says whether connections are lost.
+/// Prints the trace. The exit code shows whether connections would fail.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     let pod = without_kind(&options.pod, &["po", "pod", "pods"]);
     let target = target(&options.service, namespace).filter(|_| !pod.is_empty());
     let target = target.ok_or_else(|| {
-        ExitReason::Usage.because("name a pod, and a Service: NAME[.NAMESPACE][:PORT]")
+        ExitReason::Usage.because("expected a pod, and a Service as NAME[.NAMESPACE][:PORT]")
     })?;
     let steps = walk(&read(&api, (namespace, pod), &target)?);
     let end = steps.iter().find(|step| step.is_wrong());
@@ -138,7 +138,8 @@ fn words(steps: &[Step]) -> String {
     }
     if steps.iter().all(|step| step.outcome == Outcome::Passes) {
         lines.push(
-            "Nothing is in the way. Whether a program listens at its end was not tried.".to_owned(),
+            "Nothing blocks this path. Whether the target process is listening was not tested."
+                .to_owned(),
         );
     }
     lines.join("\n")
@@ -149,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_named_as_a_pod_would_or_as_for_kubectl() {
+    fn service_argument_accepts_dns_and_kubectl_forms() {
         let web = |namespace, port| Some(Target { name: "web", namespace, port });
         assert_eq!(target("svc/web", "home"), web("home", None));
         assert_eq!(target("web.shop:http", "home"), web("shop", Some("http")));

@@ -1,6 +1,7 @@
-//! `podium status`: a picture of the cluster. Machines and links as the rig sees them; roles, health and pods as the API tells
-//! them; and where the API is not there, what each machine last said on its console. Machines that are in no rig are asked
-//! themselves, if they are not well.
+//! `podium status`: overview of machines, roles, health and pods.
+//!
+//! For a local cluster it adds power and link state, and falls back to console output if the API is down. For other clusters it queries
+//! unhealthy machines for their own report.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,7 @@ use crate::connect::{Api, ClusterArgs};
 use crate::rig::control::{self, MachineStatus, RigStatus};
 use crate::{output, progress};
 
-/// Of which cluster.
+/// Options of `podium status`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Exit with code 6 unless every node is Ready.
@@ -25,7 +26,6 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// Prints it.
 pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result<()> {
     let objects = match at.rig(dir) {
         None => ask(&at.api(dir)?)?,
@@ -34,9 +34,8 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
             let objects = if rig.machines.iter().any(|machine| machine.on) {
                 at.api(dir).and_then(|api| Objects::read(&api))
             } else {
-                Err(ExitReason::Unreachable.because(
-                    "every machine is off; `podium fault --help` says how to switch one on",
-                ))
+                Err(ExitReason::Unreachable
+                    .because("every machine is off; start one with `podium fault power-on`"))
             };
             let known = objects.as_ref().ok();
             let mut value =
@@ -48,12 +47,14 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
     };
     let is_well = !objects.nodes.is_empty() && objects.nodes.values().all(is_ready);
     if *check && !is_well {
-        return Err(ExitReason::Trouble.because("not every node is Ready; `podium why` says why"));
+        return Err(
+            ExitReason::Trouble.because("not every node is Ready; run `podium why` for the cause")
+        );
     }
     Ok(())
 }
 
-/// Without a rig.
+/// Collects the status of a cluster that is not local.
 fn ask(api: &Api) -> anyhow::Result<Objects> {
     let objects = Objects::read(api)?;
     let unwell =
@@ -61,29 +62,31 @@ fn ask(api: &Api) -> anyhow::Result<Objects> {
     let said = unwell.map(|name| {
         let spec = &objects.machines[name]["spec"];
         if spec["identityKey"].is_null() && spec["newcomer"].is_object() {
-            return (name.clone(), vec![format!("waits: `podium machine approve {name}`")]);
+            return (
+                name.clone(),
+                vec![format!("pending approval: `podium machine approve {name}`")],
+            );
         }
         (name.clone(), says(api.read(&format!("{MACHINES}/{name}/report")).ok().as_ref()))
     });
-    let said: BTreeMap<_, _> =
-        progress::during("asking the machines that are not well", || said.collect());
+    let said: BTreeMap<_, _> = progress::during("querying unhealthy machines", || said.collect());
     let name = &api.context().name;
     let picture = format!("cluster {name}: {}", draw_machines(&objects, &said));
     output::tell(&objects.value(name, &said), picture)?;
     Ok(objects)
 }
 
-/// What there is to know of a machine that is not well: of its report if it answers.
+/// Describes an unhealthy machine from its report, if it responded.
 fn says(report: Option<&Value>) -> Vec<String> {
     let Some(report) = report else { return vec!["does not answer".to_owned()] };
     let message = text(report, "/node/report/message");
-    let node = if message.is_empty() { "its node does not run" } else { message };
+    let node = if message.is_empty() { "the node daemon is not running" } else { message };
     let ended = text(report, "/ended");
-    let before = (!ended.is_empty()).then(|| format!("the boot before: {ended}"));
+    let before = (!ended.is_empty()).then(|| format!("previous boot: {ended}"));
     [format!("says: {node}")].into_iter().chain(before).collect()
 }
 
-/// What the API tells, by name.
+/// API objects by name.
 #[derive(Debug, Default)]
 struct Objects {
     nodes: BTreeMap<String, Value>,
@@ -105,7 +108,7 @@ impl Objects {
         })
     }
 
-    /// The picture, for programs.
+    /// Returns the status as JSON.
     fn value(&self, cluster: &str, said: &BTreeMap<String, Vec<String>>) -> Value {
         let pods = |name: &str| self.pods_on(name).map(PodState::of).collect::<Vec<_>>();
         let machine = |(name, machine): (&String, &Value)| {
@@ -137,7 +140,7 @@ impl Objects {
         if cordoned { format!("{ready}, cordoned") } else { ready.to_owned() }
     }
 
-    /// How many are well, and who leads.
+    /// Summarizes the Ready count and the leader.
     fn summary(&self) -> String {
         let ready = self.nodes.values().filter(|node| is_ready(node)).count();
         let ready = format!("{ready} of {} nodes Ready", self.nodes.len());
@@ -147,13 +150,16 @@ impl Objects {
         }
     }
 
-    /// Pods that no machine has, under a head.
+    /// Lists unscheduled pods under a heading.
     fn waiting(&self) -> Vec<String> {
         let waiting: Vec<_> = self.pods_on("").map(draw_pod).collect();
         if waiting.is_empty() {
             return Vec::new();
         }
-        [String::new(), "on no node".to_owned()].into_iter().chain(branches(&waiting)).collect()
+        [String::new(), "unscheduled pods".to_owned()]
+            .into_iter()
+            .chain(branches(&waiting))
+            .collect()
     }
 
     fn pods_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
@@ -161,7 +167,7 @@ impl Objects {
     }
 }
 
-/// The whole picture, as lines.
+/// Renders the status of a local cluster.
 fn draw(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
     let on = rig.machines.iter().filter(|machine| machine.on && !machine.paused).count();
     let mut head = format!("cluster {name}: {on} of {} machines on", rig.machines.len());
@@ -180,7 +186,7 @@ fn draw(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
     }
     out.extend(objects.map(Objects::waiting).unwrap_or_default());
     if !rig.links.is_empty() {
-        out.extend([String::new(), "links that are not good".to_owned()]);
+        out.extend([String::new(), "link faults".to_owned()]);
         out.extend(branches(&rig.links));
     }
     out.join("\n") + "\n"
@@ -207,7 +213,7 @@ fn draw_machine(machine: &MachineStatus, objects: Option<&Objects>) -> Vec<Strin
     [head.trim_end().to_owned()].into_iter().chain(branches(&under)).collect()
 }
 
-/// The picture without a rig, and what some machines say.
+/// Renders the status of a cluster that is not local, with its machines' reports.
 fn draw_machines(objects: &Objects, said: &BTreeMap<String, Vec<String>>) -> String {
     let mut out = vec![objects.summary()];
     for (name, machine) in &objects.machines {
@@ -224,7 +230,7 @@ fn draw_machines(objects: &Objects, said: &BTreeMap<String, Vec<String>>) -> Str
     out.join("\n") + "\n"
 }
 
-/// Nodes that are none of the rig's machines.
+/// Lists the nodes that are not machines of the local cluster.
 fn strangers(rig: &RigStatus, objects: &Objects) -> Vec<String> {
     let names = objects.nodes.keys();
     let strange = names.filter(|name| rig.machines.iter().all(|machine| machine.name != **name));
@@ -242,7 +248,7 @@ fn draw_pod(pod: &Value) -> String {
     line.trim_end().to_owned()
 }
 
-/// Hangs lines under a head.
+/// Formats lines as the branches of a tree.
 fn branches(lines: &[String]) -> impl Iterator<Item = String> {
     let last = lines.len().saturating_sub(1);
     lines.iter().enumerate().map(move |(index, line)| {
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_api_the_consoles_speak() {
+    fn status_uses_console_reports_without_api() {
         let mut rig = rig();
         rig.machines[1].on = true;
         rig.links.clear();
@@ -292,7 +298,7 @@ n2    10.77.0.11     on
     }
 
     #[test]
-    fn the_picture_has_nodes_roles_pods_health_and_links() {
+    fn status_shows_nodes_roles_pods_health_and_links() {
         let node = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
         let pod = json!({
             "metadata": { "namespace": "default", "name": "redis" },
@@ -314,25 +320,12 @@ n2    10.77.0.11     on
             pods: vec![pod, pending],
             leader: Some("n1".to_owned()),
         };
-        let expected = "\
-cluster demo: 1 of 2 machines on, 1 of 2 nodes Ready, n1 leads
-
-n1    10.77.0.10     on      leader  Ready
-  └─ default/redis  Running  1/1  10.244.0.2  2 restarts
-
-n2    10.77.0.11     off     voter   NotReady
-
-on no node
-  └─ default/late  Pending  0/1
-
-links that are not good
-  └─ n1 → n2: cut
-";
+        let expected = "cluster demo: 1 of 2 machines on, 1 of 2 nodes Ready, n1 leads\n\nn1    10.77.0.10     on      leader  Ready\n  └─ default/redis  Running  1/1  10.244.0.2  2 restarts\n\nn2    10.77.0.11     off     voter   NotReady\n\nunscheduled pods\n  └─ default/late  Pending  0/1\n\nlink faults\n  └─ n1 → n2: cut\n";
         assert_eq!(draw("demo", &rig(), Some(&objects)), expected);
     }
 
     #[test]
-    fn machines_without_a_rig_say_themselves_what_is_wrong() {
+    fn remote_status_shows_reports_of_unhealthy_machines() {
         let node = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
         let machine = |address: &str| {
             let addresses = json!([{ "type": "InternalIP", "address": address }]);
@@ -353,14 +346,13 @@ links that are not good
             "node": { "report": { "message": "n3 is missing" } }, "ended": "panic: VFS",
         });
         let said = [("n2".to_owned(), says(Some(&report))), ("n3".to_owned(), says(None))].into();
-        let expected = "\
-1 of 2 nodes Ready, n1 leads
+        let expected = "1 of 2 nodes Ready, n1 leads
 
 n1       10.0.2.11       leader  0.2.0     Ready
 
 n2       10.0.2.12       voter   0.2.0     NotReady
   ├─ says: n3 is missing
-  └─ the boot before: panic: VFS
+  └─ previous boot: panic: VFS
 
 n3       10.0.2.13       voter   0.2.0     no node
   └─ does not answer

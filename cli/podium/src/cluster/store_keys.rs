@@ -1,6 +1,6 @@
-//! `podium rotate store-keys`: each machine that keeps the cluster's state encrypts it with a new key, and destroys the one before.
+//! `podium rotate store-keys`: each voter re-encrypts its store with a new key and destroys the old key.
 //!
-//! The command asks for a higher number by an annotation of each Machine, so one that is off does it when it is back.
+//! The request is a higher key number in a Machine annotation, so an offline voter rotates when it returns.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
 const ANNOTATION: &str = "podium.dev/store-key";
-/// Each writes its whole state once.
+/// Timeout for each voter to rewrite its whole store.
 const LIMIT: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -29,7 +29,7 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// Asks, and waits for those that are there.
+/// Requests the rotation and waits for the reachable voters.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     for machine in api.items(MACHINES)? {
@@ -39,14 +39,14 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             api.send("PATCH", &path, &patch)?;
         }
     }
-    let done = progress::during("the voters write their state anew", || {
+    let done = progress::during("re-encrypting the voters' stores", || {
         progress::until(LIMIT, PAUSE, || {
             let mut machines = api.items(MACHINES)?;
             machines.retain(|it| votes(it) || key(it).is_object());
             Ok(machines.iter().all(|it| !is_due(it) || !is_ready(it)).then_some(machines))
         })
     })?;
-    let late = "not all have a new key yet, and go on; see status.storeKey of their Machines";
+    let late = "timed out, but the rotation continues; see status.storeKey of the Machines";
     let machines = done.ok_or_else(|| ExitReason::Late.because(late))?;
     let entry = |it: &Value| json!({"name": it["metadata"]["name"], "storeKey": key(it), "done": is_done(it)});
     let all: Vec<Value> = machines.iter().map(entry).collect();
@@ -79,13 +79,17 @@ fn is_done(machine: &Value) -> bool {
 fn line(machine: &Value) -> String {
     let (name, number) = (text(machine, "/metadata/name"), number(machine));
     let words = match key(machine)["sealed"].as_bool() {
-        _ if is_due(machine) => "is away, and gets a new key when it is back".to_owned(),
+        _ if is_due(machine) => {
+            "is unreachable, and will rotate its key when it returns".to_owned()
+        }
         _ if number == 0 => {
-            "is in the clear, so that it can go back a version; --begin gives that up".to_owned()
+            "is unencrypted to allow a rollback; pass --begin to encrypt it anyway".to_owned()
         }
         Some(true) => format!("has key {number}, sealed with the machine"),
         Some(false) | None => {
-            format!("has key {number}; its STATE is not encrypted, so who has its disk has the key")
+            format!(
+                "has key {number}; STATE is not encrypted, so anyone with the disk can read the key"
+            )
         }
     };
     format!("{name:8} {words}\n")
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_without_a_key_is_asked_only_if_that_is_said_and_is_not_done() {
+    fn unencrypted_voter_rotates_only_with_begin_flag() {
         let clear = machine("", &Value::Null);
         assert_eq!((next_number(&clear, false), next_number(&clear, true)), (None, Some(1)));
         assert!(!is_due(&clear) && !is_done(&clear) && line(&clear).contains("--begin"));
@@ -108,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_is_done_when_the_former_key_is_gone() {
+    fn rotation_completes_when_old_key_is_destroyed() {
         let has = |number, rotating| {
             machine("5", &json!({"number": number, "rotating": rotating, "sealed": true}))
         };

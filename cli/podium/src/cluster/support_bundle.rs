@@ -1,7 +1,7 @@
-//! `podium support`: what machines have said, how they are, and what the cluster knows of them, as one file to hand to somebody.
+//! `podium support`: collects machine logs, machine status and cluster objects into a support bundle.
 //!
-//! No Secret, no ConfigMap and no machine config is asked for. What people put secrets into although they should not is taken out of the
-//! rest. What cannot be had is named in the file.
+//! It never requests Secrets, ConfigMaps or machine configs, and redacts other fields that often hold secrets. The bundle lists anything
+//! that could not be collected.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -19,7 +19,7 @@ use super::objects::MACHINES;
 use crate::connect::{ClusterArgs, api};
 use crate::{output, progress};
 
-/// The objects, and where they are.
+/// Names and API paths of the collected objects.
 const OBJECTS: [(&str, &str); 6] = [
     ("machines", MACHINES),
     ("nodes", "/api/v1/nodes"),
@@ -28,12 +28,12 @@ const OBJECTS: [(&str, &str); 6] = [
     ("events", "/api/v1/events"),
     ("pods", "/api/v1/pods"),
 ];
-/// As many as a machine keeps.
+/// The number of boots whose logs a machine keeps.
 const BOOTS: i32 = podium_init::flight_recorder::BOOTS as i32;
-/// Where kubectl keeps the whole manifest once more.
+/// The annotation in which kubectl stores a copy of the manifest.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Of which cluster, and where to.
+/// Options of `podium support`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -43,10 +43,9 @@ pub(crate) struct Options {
     out: PathBuf,
 }
 
-/// Writes the file.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
-    // A file that only says so is of no use; and it would replace one that is.
+    // Fail early, instead of overwriting a useful bundle with one that has only errors.
     if let Err(error) = api.read("/api")
         && matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Denied)
     {
@@ -56,8 +55,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut file = std::fs::File::options();
     let file = file.write(true).create(true).truncate(true).mode(0o600).open(&options.out);
     let mut bundle = Bundle(tar::Builder::new(file.with_context(|| path.to_string())?));
-    let missing =
-        progress::during("asking every machine", || collect(&|path| api.get(path), &mut bundle));
+    let missing = progress::during("collecting data from all machines", || {
+        collect(&|path| api.get(path), &mut bundle)
+    });
     let missing = missing.with_context(|| path.to_string())?;
     bundle.0.finish().with_context(|| path.to_string())?;
     let value = json!({"file": path.to_string(), "missing": missing.lines().collect::<Vec<_>>()});
@@ -66,7 +66,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::tell(&value, words)
 }
 
-/// Asks for everything and packs it; what could not be had is returned, and in there too.
+/// Writes the bundle. Collection errors are both returned and included in it.
 fn collect(
     ask: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
     bundle: &mut Bundle<impl Write>,
@@ -88,17 +88,17 @@ fn collect(
             Ok(report) => {
                 bundle.add(&format!("machines/{machine}/report.json"), &format!("{report:#}\n"))?;
             }
-            Err(error) => writeln!(missing, "how {machine} is: {error:#}")?,
+            Err(error) => writeln!(missing, "status of {machine}: {error:#}")?,
         }
         for boot in (1 - BOOTS..=0).rev() {
             match ask(&format!("{MACHINES}/{machine}/log?boot={boot}"))
                 .and_then(|it| api::text(&it))
             {
                 Ok(log) => bundle.add(&format!("machines/{machine}/boot{boot}.log"), &log)?,
-                // It has not booted more often.
+                // There are no earlier boots.
                 Err(_) if boot < 0 => break,
                 Err(error) => {
-                    writeln!(missing, "what {machine} said: {error:#}")?;
+                    writeln!(missing, "log of {machine}: {error:#}")?;
                     break;
                 }
             }
@@ -119,7 +119,7 @@ fn names(list: &Value) -> Vec<String> {
     items.filter_map(|item| Some(item.pointer("/metadata/name")?.as_str()?.to_owned())).collect()
 }
 
-/// Values of environment variables, kubectl's copy of the manifest, and what proves in an address who may have what is there.
+/// Redacts environment variable values, kubectl's manifest copy, and credentials in URLs.
 fn take_secrets_out(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(take_secrets_out),
@@ -138,7 +138,7 @@ fn take_secrets_out(value: &mut Value) {
     }
 }
 
-/// An address without a user and without a query.
+/// Removes the user information and the query from a URL.
 fn place(url: &str) -> String {
     let url = url.split_once('?').map_or(url, |(url, _)| url);
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
@@ -146,7 +146,7 @@ fn place(url: &str) -> String {
     format!("{scheme}://{host}")
 }
 
-/// The file, as it grows.
+/// The tar archive being written.
 struct Bundle<W: Write>(tar::Builder<W>);
 
 impl<W: Write> Bundle<W> {
@@ -170,7 +170,7 @@ mod tests {
 
     const SECRET: &str = "correct-horse-battery";
 
-    /// A cluster with secrets in all places in which people leave them. n2 is dead, and nobody has its words.
+    /// Fake API with secrets in all the usual places. n2 is down and its logs are unavailable.
     fn answer(path: &str) -> anyhow::Result<HttpResponse> {
         let named = |name: &str| json!({"metadata": {"name": name}});
         let text = |status: u16, text: String| Ok(HttpResponse { status, body: text.into_bytes() });
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn support_file_has_what_helps_and_no_secret() {
+    fn support_bundle_has_diagnostics_and_no_secrets() {
         let mut bundle = Bundle(tar::Builder::new(Vec::new()));
         let missing = collect(&answer, &mut bundle).expect("packed");
         let bytes = bundle.0.into_inner().expect("whole");

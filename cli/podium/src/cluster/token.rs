@@ -1,6 +1,6 @@
-//! `podium token`: what lets machines in.
+//! `podium token`: manages join tokens.
 //!
-//! A token is made here and printed once; the cluster gets its public half, as a JoinToken.
+//! A token is generated locally and printed once. The cluster stores only its public key, in a JoinToken.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) enum Command {
     Renew(RenewArgs),
 }
 
-/// A token that there is.
+/// Options that select an existing token.
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     /// Token name, as shown by `podium token list`.
@@ -47,7 +47,7 @@ pub(crate) struct TokenArgs {
     at: ClusterArgs,
 }
 
-/// A token that there is to be.
+/// Options of `podium token create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// Token name. Generated if omitted.
@@ -64,7 +64,7 @@ pub(crate) struct CreateArgs {
     at: ClusterArgs,
 }
 
-/// A token that is to count again.
+/// Options of `podium token renew`.
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub(crate) struct RenewArgs {
     terms: TokenLimits,
 }
 
-/// Whom a token admits from now on.
+/// A token's lifetime, use limit and approval requirement.
 #[derive(Debug, Args)]
 struct TokenLimits {
     /// Lifetime, such as 30m, 12h or 7d. 0s never expires.
@@ -93,19 +93,19 @@ enum TokenRole {
     Voter,
 }
 
-/// A token, as it is listed.
+/// A row of `podium token list`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row<'a> {
     name: &'a str,
     state: &'static str,
     right: &'a str,
-    /// `None`: any number.
+    /// Remaining uses; `None` is unlimited.
     uses_left: Option<i64>,
     expires: Option<&'a str>,
     approval: bool,
     revoked: Option<&'a str>,
-    /// Of those that are there.
+    /// The number of current machines that joined with the token.
     machines: usize,
 }
 
@@ -120,11 +120,11 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             output::tell(&json!({"tokens": rows}), draw(&rows))
         }
         Command::Revoke(TokenArgs { token, at }) => {
-            let word = json!({"spec": {"revoked": "an administrator has said so"}});
+            let word = json!({"spec": {"revoked": "revoked by an administrator"}});
             at.api(dir)?
                 .send("PATCH", &path(token), &word)
                 .map_err(|error| unknown(token, error))?;
-            output::tell(&json!({"name": token}), format!("{token} admits nobody any more"))
+            output::tell(&json!({"name": token}), format!("the token {token} is revoked"))
         }
         Command::Renew(RenewArgs { token, terms }) => {
             renew(&token.at.api(dir)?, &token.token, terms)
@@ -135,7 +135,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
 fn create(api: &Api, new: &CreateArgs) -> anyhow::Result<()> {
     let bytes = secret::random()?;
     let token = URL_SAFE_NO_PAD.encode(bytes);
-    // First, so that no token is made that nobody gets.
+    // Build the config first, so that a failure leaves no unused token.
     let config = new.config.as_deref().map(|file| config_with(&read_config(file)?, &token));
     let config = config.transpose()?;
     let mut spec = new.terms.spec(0, Timestamp::now())?;
@@ -152,7 +152,7 @@ fn create(api: &Api, new: &CreateArgs) -> anyhow::Result<()> {
     let name = object::name(&made);
     let words = config.clone().unwrap_or_else(|| {
         let terms = &new.terms;
-        format!("# The token {name}, for {terms}. It is shown this once.\ncluster:\n  expect: 0\n  joinToken: {token}")
+        format!("# Token {name}, valid for {terms}. It is shown only once.\ncluster:\n  expect: 0\n  joinToken: {token}")
     });
     output::tell(&json!({"name": name, "token": token, "config": config}), words)
 }
@@ -162,7 +162,7 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
         Ok(token) => {
             let mut spec = terms.spec(join_token::used(&token), Timestamp::now())?;
             spec["revoked"] = Value::Null;
-            // With the version that was read: the uses are counted from there, and what revokes it meanwhile is not undone.
+            // The resourceVersion keeps the use count accurate and avoids undoing a concurrent revocation.
             let metadata = json!({"resourceVersion": object::resource_version(&token)});
             api.send("PATCH", &path(name), &json!({"metadata": metadata, "spec": spec}))?;
         }
@@ -181,11 +181,11 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
 fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
     object::map_of(&mut spec).retain(|_, value| !value.is_null());
     let token = json!({"apiVersion": "podium.dev/v1", "kind": "JoinToken", "metadata": metadata, "spec": spec});
-    api.send("POST", TOKENS, &token).context("make the token")
+    api.send("POST", TOKENS, &token).context("create the token")
 }
 
 impl TokenLimits {
-    /// Of a token that has admitted `used` machines; null where there is no bound.
+    /// Builds the spec of a token that was already used `used` times. Unlimited fields are null.
     fn spec(&self, used: i64, now: Timestamp) -> anyhow::Result<Value> {
         let end = now.checked_add(self.ttl).context("--ttl is too long")?;
         let expires = (!self.ttl.is_zero()).then(|| time::print_time(end));
@@ -208,14 +208,17 @@ impl std::fmt::Display for TokenLimits {
     }
 }
 
-/// A config that joins by this token, and has nothing that is for voters alone.
+/// Builds a join-only config with this token and without voter-only settings.
 fn config_with(yaml: &str, token: &str) -> anyhow::Result<String> {
     let mut document = Document::from_yaml(yaml)?;
     let cluster = &mut document.cluster;
     (cluster.expect, cluster.voter_token, cluster.manifests) = (Some(0), None, None);
     cluster.join_token = Some(token.to_owned());
     let yaml = document.to_yaml()?;
-    ensure!(config::decode(&yaml).is_ok(), "the config cannot be written with a token");
+    ensure!(
+        config::decode(&yaml).is_ok(),
+        "the machine config is invalid after adding the join token"
+    );
     Ok(yaml)
 }
 
@@ -226,7 +229,7 @@ fn path(name: &str) -> String {
 fn unknown(name: &str, error: anyhow::Error) -> anyhow::Error {
     match ExitReason::of(&error) {
         ExitReason::NotFound => ExitReason::NotFound.because(format!(
-            "there is no token {name}; `podium token list` shows those that there are"
+            "there is no token {name}; `podium token list` shows the existing tokens"
         )),
         _ => error,
     }
@@ -256,7 +259,7 @@ fn draw(rows: &[Row<'_>]) -> String {
     for row in rows {
         let left = row.uses_left.map_or_else(|| "any".to_owned(), |left| left.to_string());
         let (expires, machines) = (row.expires.unwrap_or("never"), row.machines.to_string());
-        let note = row.revoked.unwrap_or(if row.approval { "asks for approval" } else { "" });
+        let note = row.revoked.unwrap_or(if row.approval { "requires approval" } else { "" });
         out += &line([row.name, row.state, row.right, &left, expires, &machines, note]);
     }
     out
@@ -267,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renewed_token_is_for_so_many_more_and_the_list_says_how_each_stands() {
+    fn renewal_adds_uses_and_list_shows_token_state() {
         let terms = TokenLimits { ttl: Duration::from_secs(3600), uses: 2, approval: true };
         let spec = terms.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
         let mut rack = json!({"metadata": {"name": "rack"}, "spec": spec, "status": {"used": 5}});
@@ -276,10 +279,9 @@ mod tests {
             json!({"metadata": {"name": FOUNDING}, "spec": {"right": VOTER, "revoked": "lost"}});
         let machines = [json!({"metadata": {"labels": {LABEL: "rack"}}}), json!({})];
         let rows = [&first, &rack].map(|token| row(token, &machines, Timestamp::UNIX_EPOCH));
-        let expected = "\
-NAME           STATE    RIGHT   USES LEFT  EXPIRES               MACHINES
+        let expected = "NAME           STATE    RIGHT   USES LEFT  EXPIRES               MACHINES
 founding       Revoked  Voter   any        never                 0         lost
-rack           Open     Worker  2          1970-01-01T01:00:00Z  1         asks for approval
+rack           Open     Worker  2          1970-01-01T01:00:00Z  1         requires approval
 ";
         assert_eq!(draw(&rows), expected);
     }

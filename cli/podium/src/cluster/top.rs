@@ -1,6 +1,6 @@
-//! `podium top`: what is wrong, and what nodes and pods use; live on a terminal, once anywhere else.
+//! `podium top`: shows problems and node and pod resource usage, live on a terminal and once otherwise.
 //!
-//! [`snapshot`] asks the cluster, [`render`] makes lines of it and is pure, [`live`] has the terminal.
+//! [`snapshot`] queries the cluster, [`render`] renders it without I/O, and [`live`] drives the terminal.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -17,7 +17,7 @@ mod live;
 mod render;
 mod snapshot;
 
-/// What to show.
+/// Options of `podium top`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Show only this namespace. Defaults to all namespaces, or the context's if you cannot list all.
@@ -38,7 +38,6 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// Shows it.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let (api, namespace) = (options.at.api(dir)?, options.namespace.clone());
     let mut sight = ClusterSnapshot::read(&api, namespace.as_deref())?;

@@ -1,7 +1,7 @@
-//! `podium upgrade`: brings all machines to another version of Podium, shows how far that is, and goes back.
+//! `podium upgrade`: starts, monitors and rolls back OS upgrades.
 //!
-//! What the machines are to run stands in one object, a ClusterUpgrade; this writes it, and the cluster does the rest. A file is given to
-//! one machine, which checks it and hands it on to the others: it never goes through the store.
+//! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine, which verifies it
+//! and shares it with the others, bypassing the store.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -23,17 +23,17 @@ use crate::{output, progress};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
-/// The annotation by whose change the same version is asked for anew.
+/// Annotation that is changed to retry the same version.
 const ASKED: &str = "podium.dev/asked";
-/// What is read of a file at once.
+/// Read buffer size.
 const PIECE_BYTES: usize = 256 * 1024;
 /// An emulated machine writes an image, and reads it back, in a minute or two.
 const IMAGE_LIMIT: Duration = Duration::from_secs(600);
-/// For how long the API may be silent while its machines reboot, one after the other.
+/// How long the API may be unavailable while machines reboot.
 const SILENCE_LIMIT: Duration = Duration::from_secs(600);
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What the machines are to run. Without any of it: how far they are.
+/// Options of `podium upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// OS image file. Its signature is read from `FILE.sig` if that exists.
@@ -73,13 +73,12 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// A version, and its image as the object has it.
+/// A target version and its image reference in the ClusterUpgrade.
 struct TargetVersion {
     version: String,
     image: Value,
 }
 
-/// Runs the command.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let present = read(&api)?;
@@ -101,29 +100,32 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let generation = write(&api, &object)?;
     let version = text(&object, "/spec/version");
     let words = if options.no_wait {
-        format!("{version} is asked for: `podium upgrade` shows how far it is")
+        format!("requested an upgrade to {version}; run `podium upgrade` to see its progress")
     } else {
-        progress::during("the machines are at it", || follow(&api, generation))?
+        progress::during("upgrading the machines", || follow(&api, generation))?
     };
     let value = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
     output::tell(&value, words)
 }
 
-/// The object; `None` if nobody has asked for anything yet.
+/// Fetches the ClusterUpgrade, if it exists.
 fn read(api: &Api) -> anyhow::Result<Option<Value>> {
     let answer = api.get(UPGRADE)?;
     if answer.status == 404 { Ok(None) } else { api::json(&answer).map(Some) }
 }
 
-/// Writes the object, and gives its generation.
+/// Writes the ClusterUpgrade and returns its generation.
 fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
     let is_new = object.pointer("/metadata/uid").is_none();
     let (method, path) = if is_new { ("POST", UPGRADES) } else { ("PUT", UPGRADE) };
     let written = api.send(method, path, object)?;
-    written.pointer("/metadata/generation").and_then(Value::as_i64).context("no generation")
+    written
+        .pointer("/metadata/generation")
+        .and_then(Value::as_i64)
+        .context("the ClusterUpgrade has no metadata.generation")
 }
 
-/// The object as it shall be; without `wanted` what it asks for already is to be booted.
+/// Builds the desired ClusterUpgrade. Without `wanted`, it applies the staged version.
 fn ask(
     present: Option<Value>,
     wanted: Option<TargetVersion>,
@@ -131,7 +133,7 @@ fn ask(
 ) -> anyhow::Result<Value> {
     ensure!(
         present.is_some() || wanted.is_some(),
-        "nothing was staged: `podium upgrade FILE --stage` does that"
+        "nothing was staged: run `podium upgrade FILE --stage` first"
     );
     let mut object = present.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
@@ -144,23 +146,23 @@ fn ask(
     if let Some(most) = options.max_unavailable {
         object["spec"]["maxUnavailable"] = json!(most);
     }
-    // What has failed before is tried again: somebody wants it.
+    // An explicit request retries a version that failed before.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     object["metadata"]["annotations"][ASKED] = json!(now.to_string());
     Ok(object)
 }
 
-/// What the object says that the machines ran before.
+/// Returns the previous version recorded in the ClusterUpgrade.
 fn before(present: Option<&Value>) -> anyhow::Result<TargetVersion> {
     let before = present.and_then(|present| present.pointer("/status/before"));
-    let before = before.context("the cluster has had no version before this one")?;
+    let before = before.context("cannot roll back: the cluster has no previous version")?;
     Ok(TargetVersion {
         version: text(before, "/version").to_owned(),
         image: before["image"].clone(),
     })
 }
 
-/// An image that the machines fetch by themselves.
+/// Builds the target for an image that the machines download themselves.
 fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<TargetVersion> {
     let digest = match &options.digest {
         Some(digest) => digest.clone(),
@@ -170,7 +172,8 @@ fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Targe
         }
     };
     let version = options.release.clone().or_else(|| version_in(name));
-    let version = version.context("the name does not say which version it is: --release 0.2.0")?;
+    let version = version
+        .context("cannot infer the version from the image name: pass it as in --release 0.2.0")?;
     let mut image = json!({"digest": digest, place: name});
     if let Some(signature) = &options.signature {
         image["signature"] = json!(signature);
@@ -178,7 +181,7 @@ fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Targe
     Ok(TargetVersion { version, image })
 }
 
-/// The last three numbers with dots between them: `0.2.0` of `podium-0.2.0.efi`.
+/// Extracts the last three-part version from a name: `0.2.0` from `podium-0.2.0.efi`.
 fn version_in(name: &str) -> Option<String> {
     let name = name.split_once('@').map_or(name, |(name, _)| name);
     let pieces = name.split(|it: char| !it.is_ascii_digit() && it != '.');
@@ -188,7 +191,7 @@ fn version_in(name: &str) -> Option<String> {
     pieces.rfind(is_version).map(str::to_owned)
 }
 
-/// Gives the file to a machine, which checks it and says which version it is.
+/// Uploads the file to one machine, which verifies it and reports its version.
 fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
     let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
     let mut signature = file.as_os_str().to_owned();
@@ -200,8 +203,8 @@ fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
     };
     let leader = leader(api).unwrap_or_default();
     let machine = choose(&api.items(MACHINES)?, &leader);
-    let machine = machine.context("no machine is ready; `podium status` says why")?;
-    let version = progress::during(&format!("{machine} gets {}", file.display()), || {
+    let machine = machine.context("no machine is ready; see `podium status`")?;
+    let version = progress::during(&format!("{machine} is receiving {}", file.display()), || {
         upload(api, &machine, file, (&digest, signature.as_deref()))?;
         version_on(api, &machine, &digest)
     })?;
@@ -213,7 +216,7 @@ fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
     Ok(TargetVersion { version, image })
 }
 
-/// The machine that is missed least while it writes: a worker, or else one that does not lead.
+/// Chooses the upload target with the least impact: a worker, or else a follower.
 fn choose(machines: &[Value], leader: &str) -> Option<String> {
     let ready = machines.iter().filter(|machine| is_ready(machine));
     let ready = ready.map(|machine| (text(machine, "/metadata/name"), votes(machine)));
@@ -230,7 +233,7 @@ fn upload(
     let bytes = image.metadata()?.len();
     let signature = signature.map(|it| format!("&signature={}", escaped(it))).unwrap_or_default();
     let path = format!("{MACHINES}/{machine}/image?digest={digest}{signature}");
-    // What can be refused without the image is refused before it is sent.
+    // Lets the machine reject the upload before the body is sent.
     let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
     let mut session = api.begin("POST", &path, &headers, Some(IMAGE_LIMIT))?;
     let mut answer = session.answer()?;
@@ -244,7 +247,7 @@ fn upload(
     taken(machine, &answer)
 }
 
-/// Whether a machine has taken an image; if not, each of its reasons is a line.
+/// Checks the upload response. A rejection lists one reason per line.
 fn taken(machine: &str, answer: &HttpResponse) -> anyhow::Result<()> {
     let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let causes = status.pointer("/details/causes").and_then(Value::as_array);
@@ -253,12 +256,12 @@ fn taken(machine: &str, answer: &HttpResponse) -> anyhow::Result<()> {
         Some(causes) => {
             let line =
                 |it: &Value| format!("\n  {}: {}", text(it, "/reason"), text(it, "/message"));
-            bail!("{machine} refuses the image{}", causes.iter().map(line).collect::<String>())
+            bail!("{machine} rejected the image{}", causes.iter().map(line).collect::<String>())
         }
     }
 }
 
-/// Waits until a machine says what it has.
+/// Waits until the machine reports the uploaded image's version.
 fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> {
     let version = progress::until(IMAGE_LIMIT, LOOK, || {
         let object = api.read(&format!("{MACHINES}/{machine}"))?;
@@ -266,11 +269,12 @@ fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> 
         let slot = slots.into_iter().find(|slot| text(slot, "/digest") == digest);
         Ok(slot.map(|slot| text(slot, "/version").to_owned()))
     })?;
-    let late = format!("{machine} does not say that it has the image; `podium logs {machine}` may");
+    let late =
+        format!("timed out waiting for {machine} to report the image; see `podium logs {machine}`");
     version.ok_or_else(|| ExitReason::Late.because(late))
 }
 
-/// Tells how it goes, and gives how it has ended.
+/// Prints the progress and returns the final result.
 fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
     let (mut told, mut heard) = (Vec::new(), Instant::now());
     let ended = progress::until(Duration::MAX, LOOK, || match read(api) {
@@ -281,15 +285,15 @@ fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
             told = lines;
             end(&object, generation).transpose()
         }
-        Ok(None) => bail!("somebody has taken the ClusterUpgrade away"),
-        // Whom we ask may be the one that reboots.
+        Ok(None) => bail!("the ClusterUpgrade was deleted"),
+        // The API server may be the one that is rebooting.
         Err(error) if heard.elapsed() > SILENCE_LIMIT => Err(error),
         Err(_) => Ok(None),
     })?;
-    ended.context("it has not ended")
+    ended.context("the upgrade has not finished")
 }
 
-/// What is waited for, and how many machines have it.
+/// Describes the number of updated machines and the pending steps.
 fn steps(object: &Value) -> Vec<String> {
     let count = |pointer| object.pointer(pointer).and_then(Value::as_i64).unwrap_or_default();
     let (updated, all) = (count("/status/updated"), count("/status/machines"));
@@ -299,7 +303,7 @@ fn steps(object: &Value) -> Vec<String> {
     std::iter::once(format!("{updated} of {all} machines run {version}")).chain(waits).collect()
 }
 
-/// How it ended, if it has.
+/// Returns the result if this generation of the upgrade has finished.
 fn end(object: &Value, generation: i64) -> Option<anyhow::Result<String>> {
     let observed = object.pointer("/status/observedGeneration").and_then(Value::as_i64);
     let conditions = object.pointer("/status/conditions").and_then(Value::as_array)?;
@@ -325,7 +329,7 @@ fn end(object: &Value, generation: i64) -> Option<anyhow::Result<String>> {
     }))
 }
 
-/// How far all are.
+/// Renders each machine's upgrade status.
 fn draw(object: Option<&Value>, machines: &[Value]) -> String {
     let mut lines = object.map(steps).unwrap_or_default();
     if !lines.is_empty() {
@@ -375,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn image_is_given_to_the_machine_that_is_missed_least() {
+    fn upload_prefers_worker_then_follower() {
         let mut machines = vec![machine("n1", true, "True", Value::Null)];
         assert_eq!(choose(&machines, "n1").as_deref(), Some("n1"), "there is no other");
         machines.push(machine("n2", true, "True", Value::Null));
@@ -395,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn picture_says_what_runs_and_what_is_waited_for() {
+    fn upgrade_status_shows_versions_and_pending_steps() {
         let running = json!({"running": {"version": "0.2.0"}, "other": {"version": "0.1.0"}, "phase": "Running"});
         let booting = json!({"running": {"version": "0.1.0"}, "other": {"version": "0.2.0"}, "phase": "Booting"});
         let machines = [
@@ -415,7 +419,7 @@ n3       0.1.0
     }
 
     #[test]
-    fn end_is_told_when_it_is_that_of_what_was_asked_for() {
+    fn upgrade_result_requires_matching_generation() {
         let told = |object: &Value, generation| {
             let end = end(object, generation)?;
             Some(end.unwrap_or_else(|error| error.to_string()))
@@ -430,12 +434,13 @@ n3       0.1.0
     }
 
     #[test]
-    fn each_refusal_is_a_line() {
+    fn image_rejection_lists_one_reason_per_line() {
         let cause =
             json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
         let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
         let refused = taken("n1", &HttpResponse { status: 422, body }).expect_err("refused");
-        let expected = "n1 refuses the image\n  firmware: none; podium down, then podium up --uefi";
+        let expected =
+            "n1 rejected the image\n  firmware: none; podium down, then podium up --uefi";
         assert_eq!(refused.to_string(), expected);
     }
 }

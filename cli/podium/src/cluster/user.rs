@@ -1,7 +1,7 @@
-//! `podium user`: people with a kubeconfig of their own.
+//! `podium user`: manages users with their own kubeconfigs.
 //!
-//! A user is a Person object, which the certificate names and without which it is good for nothing, and a binding for each role. The
-//! bindings belong to the Person, so all ends with one deletion.
+//! A user is a Person object plus one binding per role. The certificate is valid only while the Person exists, and the Person owns the
+//! bindings, so one deletion revokes everything.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +31,7 @@ pub(crate) enum Command {
     Remove(UserArgs),
 }
 
-/// A person that there is.
+/// Options that select an existing user.
 #[derive(Debug, Args)]
 pub(crate) struct UserArgs {
     /// User name.
@@ -41,7 +41,7 @@ pub(crate) struct UserArgs {
     at: ClusterArgs,
 }
 
-/// A person that there is to be.
+/// Options of `podium user add`.
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         }
         Command::Remove(UserArgs { user, at }) => {
             remove(&at.api(dir)?, user)?;
-            output::tell(&json!({"user": user}), format!("{user} is let in no more"))
+            output::tell(&json!({"user": user}), format!("removed the user {user}"))
         }
     }
 }
@@ -101,28 +101,30 @@ fn add(api: &Api, new: &AddArgs) -> anyhow::Result<()> {
         )
     });
     handed.inspect_err(|_| {
-        // Half a person is none. Why it did not work is told, and this has the same reason if it does not either.
+        // Clean up the partial user. A cleanup failure would have the same cause as the reported error.
         let _ = remove(api, name);
     })
 }
 
-/// Gives a new person roles and a certificate; gives the kubeconfig.
+/// Creates a new user's bindings and certificate, and returns the kubeconfig.
 fn equip(api: &Api, new: &AddArgs, uid: &str) -> anyhow::Result<Value> {
     let name = &new.person.user;
     for role in &new.roles {
         for (path, binding) in bindings(name, uid, role, &new.namespaces) {
-            api.send("POST", &path, &binding).with_context(|| format!("give {name} {role}"))?;
+            api.send("POST", &path, &binding)
+                .with_context(|| format!("bind {name} to the role {role}"))?;
         }
     }
     let NewKey { key_pem, request } = NewKey::make()?;
     let path = format!("{PEOPLE}/{name}/certificate");
     let answer = api.request("POST", &path, "application/pkcs10", &request)?;
-    let user = kubeconfig::user(&api::text(&answer).context("no certificate")?, &key_pem);
+    let user =
+        kubeconfig::user(&api::text(&answer).context("issue the user's certificate")?, &key_pem);
     let context = Context { user, namespace: new.namespaces.first().cloned(), ..portable(api) };
     Ok(context.document(&context.name, name))
 }
 
-/// What gives a person a role, and where each is made.
+/// Returns the API path and manifest of each binding for a role.
 fn bindings(name: &str, uid: &str, role: &str, namespaces: &[String]) -> Vec<(String, Value)> {
     let binding = |kind: &str| {
         let owner = json!({
@@ -143,7 +145,7 @@ fn bindings(name: &str, uid: &str, role: &str, namespaces: &[String]) -> Vec<(St
     namespaces.iter().map(|namespace| (path(namespace), binding("RoleBinding"))).collect()
 }
 
-/// The name is free again when the person's roles are gone.
+/// Deletes a user. The name becomes available when the bindings are gone.
 fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     let options = json!({"propagationPolicy": "Foreground"});
     let answer = api.send("DELETE", &format!("{PEOPLE}/{name}"), &options);
@@ -159,7 +161,7 @@ fn secret_file(path: &Path, content: &str) -> anyhow::Result<()> {
     written.with_context(|| format!("write {}", path.display()))
 }
 
-/// Each with their roles; one without a namespace holds everywhere.
+/// Lists users with their roles. A role without a namespace is cluster-wide.
 fn people(users: &[Value], bindings: &[Value]) -> Vec<Value> {
     let person = |user: &Value| {
         let name = text(user, "/metadata/name");
@@ -183,19 +185,19 @@ fn draw(people: &[Value]) -> String {
         });
         let roles = roles.collect::<Vec<_>>().join(", ");
         let roles = if roles.is_empty() { "nothing" } else { &roles };
-        let roles = if person["removed"] == true { "let in no more" } else { roles };
+        let roles = if person["removed"] == true { "being removed" } else { roles };
         out += &format!("{:24} {roles}\n", text(person, "/name"));
     }
     out
 }
 
-/// What can stand in a path as it is.
+/// Validates that a user name needs no escaping in a URL path.
 fn user_name(text: &str) -> Result<String, String> {
     let good = |it: char| it.is_ascii_alphanumeric() || "-._@+".contains(it);
     if !text.is_empty() && text.len() <= 253 && text.chars().all(good) && !text.starts_with('.') {
         Ok(text.to_owned())
     } else {
-        Err("a name has letters, digits and any of -._@+".to_owned())
+        Err("a user name may contain only letters, digits and -._@+".to_owned())
     }
 }
 
@@ -204,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_says_what_each_person_may_do_and_where() {
+    fn user_list_shows_roles_and_namespaces() {
         let users = ["anna", "bob", "carl"].map(|name| json!({"metadata": {"name": name}}));
         let in_cluster = bindings("anna", "1", "view", &[]);
         let in_namespaces = bindings("bob", "2", "edit", &["shop".to_owned(), "test".to_owned()]);
@@ -221,7 +223,7 @@ carl                     nothing
     }
 
     #[test]
-    fn a_name_stays_in_its_path() {
+    fn user_name_cannot_escape_url_path() {
         for bad in ["", "a/b", "a b", "..", "a?b", "a%2fb"] {
             assert!(user_name(bad).is_err(), "{bad:?}");
         }

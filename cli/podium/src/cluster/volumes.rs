@@ -1,6 +1,6 @@
-//! `podium volumes`: all PersistentVolumes; where the copies of replicated volumes are, which are behind, and what it would cost to lose each machine now.
+//! `podium volumes`: lists PersistentVolumes, the placement and lag of their replicas, and the impact of losing each machine.
 //!
-//! It reads the ReplicatedVolumes and the Nodes, and asks no machine. Giving up what only a lost machine has is in [`accept_loss`].
+//! It reads only API objects. [`accept_loss`] implements recovery from a stale replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -25,7 +25,7 @@ mod persistent;
 
 const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 
-/// Which cluster, or what to do.
+/// Options of `podium volumes`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
@@ -41,7 +41,6 @@ enum Command {
     AcceptLoss(accept_loss::Options),
 }
 
-/// Draws all volumes, or runs the command.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(Command::AcceptLoss(options)) = &options.command {
         return accept_loss::run(dir, options);
@@ -55,7 +54,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::tell(&value, table + heading + &draw(&survey, Timestamp::now()))
 }
 
-/// What the cluster has said.
+/// Replicated volumes and node readiness from the API.
 struct State {
     volumes: Vec<ReplicatedVolume>,
     /// The nodes that are Ready.
@@ -65,7 +64,7 @@ struct State {
 #[derive(Debug, Serialize)]
 struct VolumeReport<'a> {
     volumes: Vec<Volume<'a>>,
-    /// Of each machine that is there and has a copy in sync.
+    /// Failure impact for each Ready machine with an in-sync replica.
     machines: BTreeMap<&'a str, LossImpact<'a>>,
 }
 
@@ -75,9 +74,9 @@ struct Volume<'a> {
     claim: &'a str,
     bytes: u64,
     state: VolumeHealth,
-    /// How many copies it should have.
+    /// The desired number of replicas.
     wanted: u32,
-    /// The machine that has it open for pods.
+    /// The primary.
     writer: Option<&'a str>,
     copies: Vec<Replica<'a>>,
 }
@@ -86,33 +85,34 @@ struct Volume<'a> {
 #[serde(rename_all = "camelCase")]
 struct Replica<'a> {
     node: &'a str,
-    /// Of its node.
+    /// Whether the replica's node is Ready.
     ready: bool,
     state: CopyStanding,
-    /// When it last had everything, if it ever had and has not now.
+    /// When a stale replica was last in sync, if ever.
     stale_since: Option<Timestamp>,
-    /// What is to be copied to it, if a writer has said so.
+    /// Bytes left to resynchronize, if the primary has reported them.
     behind_bytes: Option<u64>,
-    /// It has old and new blocks.
+    /// Whether an unfinished resync left a mix of old and new blocks.
     mixed: bool,
     message: &'a str,
 }
 
-/// What would happen, by claims, if a machine were lost now.
+/// The PVCs affected if a machine failed now.
 #[derive(Debug, Default, Serialize)]
 struct LossImpact<'a> {
-    /// No other machine has all of them.
+    /// Volumes that would become unavailable.
     closes: Vec<&'a str>,
-    /// Their pods would start elsewhere.
+    /// Volumes whose pods would fail over.
     moves: Vec<&'a str>,
-    /// They would go on where they are, with a copy less.
+    /// Volumes that would lose a replica.
     weakens: Vec<&'a str>,
 }
 
 impl State {
     fn read(api: &Api) -> anyhow::Result<Self> {
         let volumes = api.items(VOLUMES)?.into_iter().map(serde_json::from_value);
-        let volumes = volumes.collect::<Result<_, _>>().context("a volume cannot be read")?;
+        let volumes =
+            volumes.collect::<Result<_, _>>().context("cannot parse a ReplicatedVolume")?;
         let nodes = api.items(NODES)?;
         let ready = nodes.iter().filter(|it| is_ready(it)).map(|it| text(it, "/metadata/name"));
         Ok(Self { volumes, ready: ready.map(str::to_owned).collect() })
@@ -171,9 +171,9 @@ fn draw(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -
     }
     for (machine, LossImpact { closes, moves, weakens }) in machines {
         let each = [
-            (closes, "closed until it is back"),
-            (moves, "opened elsewhere"),
-            (weakens, "a copy less"),
+            (closes, "unavailable until it returns"),
+            (moves, "fails over"),
+            (weakens, "loses a replica"),
         ];
         let some = each.iter().filter(|(claims, _)| !claims.is_empty());
         let words: Vec<String> =
@@ -187,9 +187,9 @@ fn draw(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -
 impl Volume<'_> {
     fn draw(&self, now: Timestamp) -> String {
         let Self { claim, state, wanted, .. } = self;
-        let head = format!("{claim}  {}  {wanted} copies  {state:?}\n", size(self.bytes));
+        let head = format!("{claim}  {}  {wanted} replicas  {state:?}\n", size(self.bytes));
         let line = |copy: &Replica<'_>| {
-            let writes = if self.writer == Some(copy.node) { ", has it open" } else { "" };
+            let writes = if self.writer == Some(copy.node) { ", primary" } else { "" };
             format!("  {:8} {}{writes}\n", copy.node, copy.words(now))
         };
         head + &self.copies.iter().map(line).collect::<String>()
@@ -203,7 +203,7 @@ impl Replica<'_> {
             CopyStanding::Syncing => "catching up",
             CopyStanding::Stale => "stale",
             CopyStanding::New => "empty",
-            CopyStanding::Refused => "not made",
+            CopyStanding::Refused => "not created",
             CopyStanding::Lost => "lost",
             CopyStanding::Erasing => "to be erased",
         };
@@ -214,7 +214,7 @@ impl Replica<'_> {
             self.behind_bytes.map(|bytes| format!("{} behind", size(bytes))),
             (self.mixed && self.stale_since.is_some())
                 .then(|| "old and new blocks mixed".to_owned()),
-            (!self.ready).then(|| "its machine is away".to_owned()),
+            (!self.ready).then(|| "node not Ready".to_owned()),
             (!self.message.is_empty()).then(|| self.message.to_owned()),
         ];
         all.into_iter().flatten().collect::<Vec<_>>().join(", ")
@@ -233,7 +233,7 @@ mod tests {
         "2026-01-01T12:05:00Z".parse().expect("a time")
     }
 
-    /// `shop/db` is open on n1, and its copy on n2 is stale; `shop/log` is open on n2 and in sync on n1.
+    /// `shop/db` has its primary on n1 and a stale replica on n2. `shop/log` has its primary on n2 and is in sync on n1.
     pub(super) fn state(ready: &[&str]) -> State {
         let volume = |name: &str, writer: u32, in_sync: &[u32], lag| {
             let copies = json!([{"id": 1, "nodeName": "n1"}, {"id": 2, "nodeName": "n2"}]);
@@ -254,19 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn it_says_where_copies_are_what_they_lack_and_what_a_machine_is_worth() {
-        let expected = "\
-shop/db  1Gi  2 copies  Degraded
-  n1       in sync, has it open
-  n2       stale, last in sync 5m ago (2026-01-01T12:00:00Z), 12Mi behind
-shop/log  1Gi  2 copies  Protected
-  n1       in sync
-  n2       in sync, has it open
-
-If a machine were lost now:
-  n1       closed until it is back: shop/db; a copy less: shop/log
-  n2       opened elsewhere: shop/log
-";
+    fn volume_report_shows_replicas_lag_and_failure_impact() {
+        let expected = "shop/db  1Gi  2 replicas  Degraded\n  n1       in sync, primary\n  n2       stale, last in sync 5m ago (2026-01-01T12:00:00Z), 12Mi behind\nshop/log  1Gi  2 replicas  Protected\n  n1       in sync\n  n2       in sync, primary\n\nIf a machine were lost now:\n  n1       unavailable until it returns: shop/db; loses a replica: shop/log\n  n2       fails over: shop/log\n";
         assert_eq!(draw(&state(&["n1", "n2"]).survey(), now()), expected);
         let told = json!(state(&["n2"]).survey());
         assert_eq!(told["volumes"][0]["state"], "Closed");

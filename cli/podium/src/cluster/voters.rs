@@ -1,7 +1,7 @@
-//! `podium voters`, `promote`, `demote`, `replace` and `expel`: who keeps the cluster's state.
+//! `podium voters`, `promote`, `demote`, `replace` and `expel`: control-plane membership.
 //!
-//! The cluster chooses its voters by itself; an administrator says whom it may choose. That stands in a Machine's `spec.voting`, so
-//! each of these commands writes one word, and the leader does the rest as soon as it is safe.
+//! The cluster selects its voters from the eligible machines. These commands only set a Machine's `spec.voting`, and the leader changes the
+//! membership when it is safe.
 
 use std::path::Path;
 
@@ -14,47 +14,45 @@ use super::objects::{MACHINES, NODES, leader, text, votes};
 use crate::connect::ClusterArgs;
 use crate::output;
 
-/// What an administrator says of a machine's vote.
+/// A change of a machine's voter eligibility.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoterAction {
-    /// It shall vote.
+    /// Prefer the machine as a voter.
     Promote,
-    /// It shall not.
+    /// Make the machine ineligible.
     Demote,
-    /// Another shall have its seat.
+    /// Replace the voter with another machine.
     Replace,
-    /// It is no machine of this cluster any more.
+    /// Ban the machine from the cluster.
     Expel,
 }
 
 impl VoterAction {
-    /// As `spec.voting` has it, and what comes of it.
+    /// Returns the `spec.voting` value and a description of its effect.
     fn told(self) -> (&'static str, &'static str) {
         match self {
-            Self::Promote => ("Preferred", "gets the next vote"),
-            Self::Demote => {
-                ("Denied", "gives its vote to another machine, and keeps it until there is one")
-            }
+            Self::Promote => ("Preferred", "will become the next voter"),
+            Self::Demote => ("Denied", "will stop being a voter once a replacement is available"),
             Self::Replace => (
                 "Reserve",
-                "gives its vote to another machine, and votes only where nobody else can",
+                "will be replaced, and will be a voter again only if no other machine is eligible",
             ),
             Self::Expel => (
                 "Expelled",
-                "is spoken to no more, and stays out; the tokens on its disk are revoked",
+                "is disconnected and cannot rejoin; the tokens on its disk are revoked",
             ),
         }
     }
 }
 
-/// Who keeps the state.
+/// The voter membership report.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VoterReport<'a> {
     machines: Vec<VoterRow<'a>>,
     voters: usize,
     ready_voters: usize,
-    /// `None`: too many have failed already.
+    /// The number of further voter failures tolerated; `None` without quorum.
     may_fail: Option<usize>,
 }
 
@@ -63,12 +61,12 @@ struct VoterRow<'a> {
     name: &'a str,
     role: &'static str,
     ready: bool,
-    /// As `spec.voting` has it.
+    /// The value of `spec.voting`.
     voting: &'a str,
     zone: &'a str,
 }
 
-/// Draws who votes, and who may.
+/// Prints the voters and each machine's eligibility.
 pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
@@ -76,11 +74,11 @@ pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     output::tell(&json!(seats), draw(&seats))
 }
 
-/// Writes the word.
+/// Sets a machine's `spec.voting`.
 pub(crate) fn say(dir: &Path, machine: &MachineArgs, word: VoterAction) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let (voting, outcome) = word.told();
-    // To say which machines there are, if this is none.
+    // Read first, for a helpful error if the machine does not exist.
     machine.read(&api)?;
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
     output::tell(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
@@ -114,21 +112,23 @@ fn draw(VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'
     let mut out = String::new();
     for VoterRow { name, role, ready, voting, zone } in machines {
         let voting = match *voting {
-            "Preferred" => "shall vote",
-            "Allowed" => "may vote",
-            "Reserve" => "votes if nobody else can",
-            "Denied" => "shall not vote",
+            "Preferred" => "preferred",
+            "Allowed" => "eligible",
+            "Reserve" => "reserve",
+            "Denied" => "ineligible",
             "Expelled" => "expelled",
-            _ => "nothing is said of its vote",
+            _ => "eligibility not set",
         };
         let zone = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
         let ready = if *ready { "Ready" } else { "NotReady" };
         out += &format!("{name:8} {role:7} {ready:9} {voting}{zone}\n");
     }
     out + &match may_fail {
-        None => format!("\n{ready_voters} of {voters} voters are there: nothing can be written\n"),
+        None => format!(
+            "\n{ready_voters} of {voters} voters are Ready: quorum is lost and writes are unavailable\n"
+        ),
         Some(spare) => format!(
-            "\n{ready_voters} of {voters} voters are there: {spare} more may fail before nothing can be written\n"
+            "\n{ready_voters} of {voters} voters are Ready: {spare} more can fail without losing quorum\n"
         ),
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_says_who_votes_who_may_and_what_may_fail() {
+    fn voter_list_shows_eligibility_and_fault_tolerance() {
         let machine = |name: &str, votes: bool, voting: Value| json!({"metadata": {"name": name}, "spec": {"voting": voting}, "status": {"voter": votes}});
         let node = |name: &str, ready: &str, zone: &str| {
             let labels = json!({"topology.kubernetes.io/zone": zone});
@@ -157,14 +157,7 @@ mod tests {
             node("n3", "Unknown", ""),
             node("n4", "True", "b"),
         ];
-        let expected = "\
-n1       leader  Ready     may vote, zone a
-n2       voter   Ready     nothing is said of its vote
-n3       voter   NotReady  votes if nobody else can
-n4       worker  Ready     shall not vote, zone b
-
-2 of 3 voters are there: 0 more may fail before nothing can be written
-";
+        let expected = "n1       leader  Ready     eligible, zone a\nn2       voter   Ready     eligibility not set\nn3       voter   NotReady  reserve\nn4       worker  Ready     ineligible, zone b\n\n2 of 3 voters are Ready: 0 more can fail without losing quorum\n";
         assert_eq!(draw(&seats(&machines, &nodes, "n1")), expected);
     }
 }

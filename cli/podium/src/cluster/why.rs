@@ -1,4 +1,4 @@
-//! `podium why`: what is wrong, why, and what to do. The cluster finds that out (`troubles.podium.dev`); here it is asked and shown.
+//! `podium why`: prints problems with their causes and remedies, as diagnosed by the cluster (`troubles.podium.dev`).
 
 use std::path::Path;
 
@@ -12,11 +12,11 @@ use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 const GROUP: &str = "/apis/podium.dev/v1";
-/// Where the troubles of the whole cluster are.
+/// The namespace of cluster-wide Troubles.
 const SYSTEM: &str = "kube-system";
-/// The worst first.
+/// Severities, most severe first.
 const SEVERITIES: [&str; 4] = ["Critical", "Warning", "Waiting", "Fine"];
-/// What a name alone may be of.
+/// The kinds that are tried for a bare name.
 const GUESSES: [&str; 12] = [
     "deployment",
     "statefulset",
@@ -61,7 +61,7 @@ const OF_THE_CLUSTER: [&str; 8] = [
     "validatingwebhookconfiguration",
 ];
 
-/// About what.
+/// Options of `podium why`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// `KIND/NAME`, `KIND NAME`, `NAME`, `upgrade`, `voters`, `controllers` or `pod-network`. If omitted, all problems are listed.
@@ -79,7 +79,7 @@ pub(crate) struct Options {
 /// A kind in lower case, and a name.
 type ObjectRef = (String, String);
 
-/// Asks, tells, and ends with a code that says whether something is wrong.
+/// Prints the diagnosis. The exit code shows whether there is a problem.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let meant = meant(&options.about)?;
     let (api, namespace) = (options.at.api(dir)?, options.namespace.as_deref());
@@ -90,7 +90,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let Some(trouble) = worst(&api, namespace, &meant)? else {
         let about = options.about.join(" ");
         return Err(ExitReason::NotFound.because(format!(
-            "there is no {about} that could be asked about (in namespace {namespace}); `podium why` alone says all that is wrong"
+            "there is no {about} to diagnose in namespace {namespace}; run `podium why` without arguments to list all problems"
         )));
     };
     output::tell(&trouble, words(&trouble, ""))?;
@@ -101,7 +101,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
 }
 
-/// All that the words may mean; nothing without words.
+/// Returns the objects that the arguments could refer to.
 fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     let words: Vec<&str> = words.iter().flat_map(|it| it.split('/')).collect();
     let named = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
@@ -111,7 +111,7 @@ fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
         [part @ ("voters" | "controllers" | "pod-network")] => vec![named("cluster", part)],
         [name] if !name.is_empty() => GUESSES.iter().map(|kind| named(kind, name)).collect(),
         [kind, name] if !kind.is_empty() && !name.is_empty() => {
-            // `Deployments.apps`; the name of a kind may itself end as a plural does.
+            // Accepts `Deployments.apps`. A kind's singular may itself end in `s`.
             let kind = kind.split('.').next().unwrap_or(kind).to_lowercase();
             match (SHORT.iter().find(|it| it.0 == kind), kind.strip_suffix('s')) {
                 (Some((_, long)), _) => vec![named(long, name)],
@@ -138,7 +138,7 @@ fn path(namespace: &str, (kind, name): &ObjectRef) -> String {
     )
 }
 
-/// Of those that are there, the one that is worst off. That a guess may not be asked about is no refusal, unless none may.
+/// Returns the most severe diagnosis among the candidates that exist. Permission errors count only if all candidates have one.
 fn worst(api: &Api, namespace: &str, meant: &[ObjectRef]) -> anyhow::Result<Option<Value>> {
     let (mut found, mut denied) = (Vec::new(), Vec::new());
     for named in meant {
@@ -159,7 +159,7 @@ fn rank(trouble: &Value) -> usize {
     SEVERITIES.iter().position(|it| trouble["severity"] == *it).unwrap_or_default()
 }
 
-/// Of a namespace; or of all, and for who may not see all of the context's.
+/// Lists the problems of a namespace, or of all. Falls back to the context's namespace without cluster-wide permission.
 fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let within = |namespace: &str| {
         let list = api.read(&format!("{GROUP}/namespaces/{}/troubles", escaped(namespace)));
@@ -187,7 +187,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     if is_wrong { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 
-/// `place` is where it is, if the reader has not said that.
+/// Formats a diagnosis. `place` names the namespace if the user did not.
 fn words(trouble: &Value, place: &str) -> String {
     let [severity, reason, cause, next] =
         ["/severity", "/reason", "/cause", "/next"].map(|field| text(trouble, field));

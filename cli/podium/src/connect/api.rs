@@ -1,7 +1,7 @@
-//! A cluster's API, at whichever of its servers answers.
+//! API client with failover between a cluster's servers.
 //!
-//! The server that has answered is asked first the next time. A read that breaks off is tried once more, at the next server; a write is
-//! never sent twice, unless it was refused for a token that has expired.
+//! The last responsive server is tried first. An interrupted read is retried once on the next server. A write is resent only after a
+//! rejection for an expired token.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -17,30 +17,30 @@ use super::login::ClientAuth;
 use super::servers::{self, Server};
 use crate::progress;
 
-/// What is said while an answer takes long.
+/// The progress message for slow requests.
 pub(super) const WAITING: &str = "waiting for the cluster";
-/// For a handshake, and for a read. An emulated machine that is busy answers in seconds.
+/// Timeout for handshakes and reads. A busy emulated machine takes seconds.
 pub(super) const READ_LIMIT: Duration = Duration::from_secs(20);
-/// The API gives up on a request after a minute, and says so.
+/// Longer than the API server's own one-minute timeout, so that its error arrives.
 const WRITE_LIMIT: Duration = Duration::from_secs(90);
-/// A page of the largest objects is less.
+/// Response size limit, above a page of maximum-size objects.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
-/// As kubectl has it.
+/// List page size, as in kubectl.
 const PAGE: usize = 500;
-/// A million objects: a list that goes on behind them has no end.
+/// Page limit (a million objects), to stop an endless list.
 const PAGES_MAX: usize = 2000;
 
-/// A cluster's API.
+/// An API client for one cluster.
 pub(crate) struct Api {
     context: Context,
     servers: Vec<Server>,
-    /// Which of them is asked first.
+    /// Index of the server to try first.
     current: AtomicUsize,
     login: Mutex<ClientAuth>,
 }
 
 impl Api {
-    /// Signs in, and asks nothing yet.
+    /// Loads the credentials without sending a request.
     pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
         let servers =
             servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
@@ -48,29 +48,28 @@ impl Api {
         Ok(Self { context, servers, current: AtomicUsize::new(0), login })
     }
 
-    /// The cluster and who asks it, as a kubeconfig has them.
     pub(crate) fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The URL of the server that has answered last.
+    /// Returns the URL of the last responsive server.
     pub(crate) fn url(&self) -> String {
         let current = self.current.load(Ordering::Relaxed) % self.servers.len();
         let Server { host, prefix, .. } = &self.servers[current];
         format!("https://{host}{prefix}")
     }
 
-    /// Where a command looks that names no namespace.
+    /// Returns the context's default namespace.
     pub(crate) fn namespace(&self) -> &str {
         self.context.namespace.as_deref().unwrap_or("default")
     }
 
-    /// GETs `path`; a refusal is an answer too.
+    /// Sends a GET request. An HTTP error status is returned as a response.
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         self.request("GET", path, "application/json", &[])
     }
 
-    /// An object; a refusal is an error.
+    /// Fetches an object. An HTTP error status is an error.
     pub(crate) fn read(&self, path: &str) -> anyhow::Result<Value> {
         json(&self.get(path)?)
     }
@@ -89,11 +88,11 @@ impl Api {
                     None => return Ok(std::mem::take(&mut all)),
                 }
             }
-            anyhow::bail!("the list {path} has no end")
+            anyhow::bail!("cannot list {path}: too many pages")
         })
     }
 
-    /// Writes an object, or nothing if it is null; a refusal is an error.
+    /// Sends `body`, or no body if it is null. An HTTP error status is an error.
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let kind =
@@ -120,12 +119,12 @@ impl Api {
         ask()
     }
 
-    /// An answer that goes on for as long as it likes; the inner error is one that has an end, or a refusal.
+    /// Starts a streaming request without a timeout. A fixed-length or failed response is the inner error.
     pub(crate) fn follow(&self, path: &str) -> anyhow::Result<Result<Events, HttpResponse>> {
         progress::during(WAITING, || self.begin("GET", path, "", None)?.events())
     }
 
-    /// Sends a request's head, with these lines more. From then on nothing is waited for longer than `limit`.
+    /// Sends the request headers, including the extra ones, and sets the I/O timeout to `limit`.
     pub(crate) fn begin(
         &self,
         method: &str,
@@ -133,7 +132,10 @@ impl Api {
         headers: &str,
         limit: Option<Duration>,
     ) -> anyhow::Result<Session> {
-        ensure!(path.bytes().all(|it| it.is_ascii_graphic()), "{path:?} names nothing");
+        ensure!(
+            path.bytes().all(|it| it.is_ascii_graphic()),
+            "invalid characters in the API path {path:?}"
+        );
         let ClientAuth { tls, token } =
             self.login.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
@@ -179,19 +181,19 @@ impl Api {
     fn broken(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
         let next = match method {
             "GET" => "try again",
-            _ => "it may have done what was asked: look before you ask again",
+            _ => "the request may have been applied, so check before retrying",
         };
         let (name, why) = (&self.context.name, servers::words(error));
-        ExitReason::Unreachable.because(format!("cluster {name} has not answered ({why}); {next}"))
+        ExitReason::Unreachable.because(format!("cluster {name} did not respond ({why}); {next}"))
     }
 }
 
-/// A successful answer's object.
+/// Parses a successful response as JSON.
 pub(crate) fn json(answer: &HttpResponse) -> anyhow::Result<Value> {
-    serde_json::from_str(&text(answer)?).context("the cluster's answer is no JSON")
+    serde_json::from_str(&text(answer)?).context("the API response is not valid JSON")
 }
 
-/// A successful answer's text; what is refused is an error in the API's words.
+/// Returns a successful response's body, or the API's error message.
 pub(crate) fn text(answer: &HttpResponse) -> anyhow::Result<String> {
     let text = String::from_utf8_lossy(&answer.body).into_owned();
     if (200..300).contains(&answer.status) {
@@ -202,17 +204,17 @@ pub(crate) fn text(answer: &HttpResponse) -> anyhow::Result<String> {
     let words = words.map_or_else(|| format!("HTTP {}", answer.status), str::to_owned);
     Err(match answer.status {
         401 => ExitReason::Denied.because(format!(
-            "the cluster does not know you ({words}): sign in again, or ask an administrator for a new kubeconfig"
+            "authentication failed ({words}): log in again, or ask an administrator for a new kubeconfig"
         )),
         403 => ExitReason::Denied
-            .because(format!("{words}; `kubectl auth can-i --list` says what you may do")),
+            .because(format!("{words}; `kubectl auth can-i --list` shows your permissions")),
         404 => ExitReason::NotFound.because(words),
         503 => ExitReason::Trouble.because(words),
         _ => ExitReason::Failed.because(words),
     })
 }
 
-/// A value in a query (RFC 3986, 2.3).
+/// Percent-encodes a query value (RFC 3986, 2.3).
 pub(crate) fn escaped(value: &str) -> String {
     let escape = |byte: u8| match byte {
         b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
@@ -222,9 +224,9 @@ pub(crate) fn escaped(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
-/// What is said when no server answers.
+/// Returns the error message for a cluster without a responsive server.
 pub(super) fn silent(name: &str) -> String {
-    format!("cluster {name} is not reached (--endpoint names another of its machines)")
+    format!("cannot reach cluster {name} (try another machine with --endpoint)")
 }
 
 #[cfg(test)]
@@ -232,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusal_is_told_in_the_apis_words_and_has_its_code() {
+    fn api_error_keeps_message_and_maps_to_exit_code() {
         let answer = |status, body: &str| HttpResponse { status, body: body.as_bytes().to_vec() };
         assert_eq!(text(&answer(200, "[    0.1] hi\n")).expect("a log"), "[    0.1] hi\n");
         let refused = |status, body| text(&answer(status, body)).expect_err("refused");
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_stays_in_its_query() {
+    fn query_values_are_percent_encoded() {
         assert_eq!(escaped("a+b/c=&d-é"), "a%2Bb%2Fc%3D%26d-%C3%A9");
     }
 }

@@ -1,6 +1,6 @@
-//! Whom a kubeconfig trusts, and how its user proves who they are: a certificate, a token, or a plug-in that makes either.
+//! TLS trust and client authentication from a kubeconfig: certificates, tokens and exec credential plugins.
 //!
-//! Plug-ins speak `client.authentication.k8s.io`. One has all the time that it wants: a person may be signing in.
+//! Plugins use `client.authentication.k8s.io`, and have no timeout because they may be interactive.
 
 use std::io::{IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};
@@ -15,13 +15,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder};
 use serde_json::{Value, json};
 
-/// To pass over one of these would be to ask as somebody else, or by another way, than the file says.
+/// Unsupported kubeconfig fields. Ignoring one would change the identity or the route of requests.
 const REFUSED: [&str; 7] =
     ["proxy-url", "auth-provider", "username", "as", "as-uid", "as-groups", "as-user-extra"];
-/// A token or a certificate has some kilobytes.
+/// Output limit for a credential plugin; credentials take a few kilobytes.
 const PLUG_IN_BYTES_MAX: u64 = 1 << 20;
 
-/// What goes into each connection, and each request.
+/// The TLS configuration and credentials for requests.
 #[derive(Clone)]
 pub(super) struct ClientAuth {
     pub(super) tls: ClientConfig,
@@ -29,12 +29,12 @@ pub(super) struct ClientAuth {
 }
 
 impl ClientAuth {
-    /// Reads the files, and runs the plug-in.
+    /// Loads the credential files and runs any plugin.
     pub(super) fn of(Context { cluster, user, .. }: &Context) -> anyhow::Result<Self> {
         let is_set = |field: &&str| !cluster[*field].is_null() || !user[*field].is_null();
         if let Some(field) = REFUSED.into_iter().find(is_set) {
             bail!(
-                "the kubeconfig has `{field}`, which podium does not follow: take a context without it"
+                "podium does not support the kubeconfig field `{field}`: use a context without it"
             );
         }
         let mut certificate = pem(user, "client-certificate")?.zip(pem(user, "client-key")?);
@@ -55,14 +55,14 @@ impl ClientAuth {
         let tls = match certificate {
             None => trust(cluster)?.with_no_client_auth(),
             Some((chain, key)) => trust(cluster)?.with_client_auth_cert(
-                certificates(&chain).context("the user's certificate")?,
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).context("the user's key")?,
+                certificates(&chain).context("parse the client certificate")?,
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).context("parse the client key")?,
             )?,
         };
         Ok(Self { tls, token })
     }
 
-    /// Whether asking again may give another.
+    /// Returns whether reloading may yield new credentials.
     pub(super) fn can_change(Context { user, .. }: &Context) -> bool {
         user["exec"].is_object() || user["tokenFile"].is_string()
     }
@@ -72,11 +72,9 @@ fn trust(cluster: &Value) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsCli
     let is_insecure = cluster["insecure-skip-tls-verify"] == true;
     let trusted = match pem(cluster, "certificate-authority")? {
         Some(_) if is_insecure => {
-            bail!(
-                "the kubeconfig has both an authority and `insecure-skip-tls-verify`: take one out"
-            )
+            bail!("the kubeconfig sets both a CA and `insecure-skip-tls-verify`: remove one")
         }
-        Some(authority) => TrustStore::only(authority).context("the cluster's authority")?,
+        Some(authority) => TrustStore::only(authority).context("parse the cluster's CA")?,
         None if is_insecure => TrustStore::skip_verify(),
         None => TrustStore::system(),
     };
@@ -89,17 +87,17 @@ fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     Ok(all)
 }
 
-/// The `status` of the ExecCredential that the program prints.
+/// Runs a credential plugin and returns the `status` of its ExecCredential.
 fn plug_in(exec: &Value, cluster: &Value) -> anyhow::Result<Value> {
     let program = exec["command"].as_str().context("the kubeconfig's `exec` has no command")?;
     let mut child = command(program, exec, cluster).spawn().map_err(|error| {
-        let hint = exec["installHint"].as_str().unwrap_or("Install it, or take another context.");
-        anyhow::anyhow!("the kubeconfig signs in by {program}: {error}. {hint}")
+        let hint = exec["installHint"].as_str().unwrap_or("Install it, or use another context.");
+        anyhow::anyhow!("cannot run the credential plugin {program}: {error}. {hint}")
     })?;
     let mut said = Vec::new();
     child.stdout.take().context("no pipe")?.take(PLUG_IN_BYTES_MAX).read_to_end(&mut said)?;
     let ended = child.wait()?;
-    ensure!(ended.success(), "{program}, by which the kubeconfig signs in, has failed ({ended})");
+    ensure!(ended.success(), "the credential plugin {program} has failed ({ended})");
     let mut credential: Value = serde_json::from_slice(&said).unwrap_or_default();
     let has = |field: &str| credential["status"][field].is_string();
     ensure!(

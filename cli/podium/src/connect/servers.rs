@@ -1,7 +1,7 @@
-//! Where a cluster's API is served, and which of those places answers.
+//! API server address resolution and selection.
 //!
-//! Every machine serves all of the API, so any will do. They are tried as RFC 8305 tries addresses: the next begins when the one before
-//! has failed or is slow, and the first to succeed is taken.
+//! Every machine serves the whole API. Attempts are staggered as in Happy Eyeballs (RFC 8305): the next starts when the previous one fails
+//! or is slow, and the first success wins.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, mpsc};
@@ -10,26 +10,26 @@ use std::time::Duration;
 use anyhow::Context as _;
 use podium_client::exit::ExitReason;
 
-/// Where machines serve the API.
+/// The default API server port.
 pub(crate) const PORT: u16 = 6443;
-/// A machine that lives has answered by then, nearly always; one that has not stays in the race.
+/// Delay before the next attempt. A healthy server usually responds by then, and slower attempts continue.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// More than a cluster has voters, with both kinds of address each.
+/// Server limit: enough for all voters with IPv4 and IPv6 addresses.
 const SERVERS_MAX: usize = 16;
 
-/// One address of a URL.
+/// One resolved address of a server URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Server {
     pub(super) address: SocketAddr,
-    /// What its certificate must name.
+    /// The TLS server name.
     pub(super) name: String,
-    /// Name and port as the URL has them.
+    /// The URL's host and port.
     pub(super) host: String,
-    /// What the URL has before the API's own paths.
+    /// The URL's path prefix.
     pub(super) prefix: String,
 }
 
-/// A URL for each address of each `--endpoint`: machines' certificates name their addresses.
+/// Returns a URL for each resolved `--endpoint` address, because machine certificates contain IP addresses.
 pub(super) fn urls(endpoints: &[String]) -> anyhow::Result<Vec<String>> {
     if endpoints.is_empty() {
         return Ok(Vec::new());
@@ -44,7 +44,7 @@ pub(super) fn urls(endpoints: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(all.iter().map(|server| format!("https://{}", server.address)).collect())
 }
 
-/// All addresses of these URLs. One that has none is an error only if all are so.
+/// Resolves the URLs. Fails only if none resolves.
 pub(super) fn resolve(urls: &[String]) -> anyhow::Result<Vec<Server>> {
     let (mut all, mut failures) = (Vec::new(), Vec::new());
     for url in urls.iter().take(SERVERS_MAX) {
@@ -57,7 +57,7 @@ pub(super) fn resolve(urls: &[String]) -> anyhow::Result<Vec<Server>> {
     if all.is_empty() { Err(ExitReason::Unreachable.because(failures.join("; "))) } else { Ok(all) }
 }
 
-/// The first server, from `begin` on and around, with which `attempt` succeeds. Attempts that lose run to their end unheard.
+/// Returns the first server for which `attempt` succeeds, starting at `begin` and wrapping around. Other attempts finish in the background.
 pub(super) fn first<T: Send + 'static>(
     servers: &[Server],
     begin: usize,
@@ -83,19 +83,19 @@ pub(super) fn first<T: Send + 'static>(
     found.ok_or_else(|| ExitReason::Unreachable.because(failures.join("; ")))
 }
 
-/// What the kernel calls a socket's deadline (socket(7), `SO_RCVTIMEO`) tells nobody anything.
+/// Formats an error, replacing the EAGAIN of a socket timeout (socket(7), `SO_RCVTIMEO`).
 pub(super) fn words(error: &anyhow::Error) -> String {
     match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
-        Some(std::io::ErrorKind::WouldBlock) => "no answer in time".to_owned(),
+        Some(std::io::ErrorKind::WouldBlock) => "timed out".to_owned(),
         _ => format!("{error:#}"),
     }
 }
 
 fn addresses(url: &str) -> anyhow::Result<Vec<Server>> {
-    let rest = url.strip_prefix("https://").context("a server's URL begins with https://")?;
+    let rest = url.strip_prefix("https://").context("the server URL must start with https://")?;
     let (host, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let (name, port) = split(host);
-    let port: u16 = port.map_or(Ok(443), str::parse).context("its port")?;
+    let port: u16 = port.map_or(Ok(443), str::parse).context("invalid port")?;
     let server = |address| Server {
         address,
         name: name.to_owned(),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_has_the_usual_port_unless_it_says_another() {
+    fn endpoint_defaults_to_api_port() {
         for (endpoint, url) in [
             ("10.0.2.11", "https://10.0.2.11:6443"),
             ("10.0.2.11:7000", "https://10.0.2.11:7000"),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_hangs_or_fails_is_passed() {
+    fn hanging_and_failing_servers_are_skipped() {
         let (release, hang) = mpsc::channel::<()>();
         let hang = Mutex::new(hang);
         let found = first(&servers(3), 1, move |server| match server.address.port() {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn if_none_answers_each_is_named() {
+    fn connection_error_lists_every_server() {
         let error = first::<()>(&servers(2), 0, |_| anyhow::bail!("refused")).expect_err("none");
         assert_eq!(ExitReason::of(&error), ExitReason::Unreachable);
         for words in ["10.0.0.1:0: refused", "10.0.0.1:1: refused"] {

@@ -34,7 +34,7 @@ fn mode(file: &Path) -> u32 {
 }
 
 #[test]
-fn all_else_stays_with_the_files_mode_and_the_link_to_it() {
+fn merge_preserves_other_entries_mode_and_symlink() {
     let folder = tempfile::tempdir().expect("a folder");
     let (real, link) = (folder.path().join("real"), folder.path().join("config"));
     fs::write(&real, THEIRS).expect("written");
@@ -58,7 +58,7 @@ fn all_else_stays_with_the_files_mode_and_the_link_to_it() {
 }
 
 #[test]
-fn the_context_has_the_clusters_name_unless_another_has_it() {
+fn context_uses_cluster_name_unless_taken() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("config");
     fs::write(&file, THEIRS).expect("written");
@@ -71,7 +71,7 @@ fn the_context_has_the_clusters_name_unless_another_has_it() {
 }
 
 #[test]
-fn a_new_file_is_its_owners_alone() {
+fn new_kubeconfig_is_owner_readable_only() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join(".kube/config");
     add(&file, &demo("https://10.0.2.11:6443", "one"), None).expect("merged");
@@ -79,7 +79,7 @@ fn a_new_file_is_its_owners_alone() {
 }
 
 #[test]
-fn neither_another_cluster_nor_a_file_that_is_not_understood_is_written_over() {
+fn merge_never_overwrites_other_cluster_or_invalid_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("config");
     add(&file, &demo("https://10.0.2.11:6443", "one"), None).expect("merged");
@@ -91,7 +91,7 @@ fn neither_another_cluster_nor_a_file_that_is_not_understood_is_written_over() {
 }
 
 #[test]
-fn a_cluster_behind_a_tunnel_is_not_taken_for_a_rig() {
+fn tunneled_cluster_is_not_treated_as_local() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("config");
     add(&file, &demo("https://127.0.0.1:6443", "one"), None).expect("merged");
@@ -99,7 +99,7 @@ fn a_cluster_behind_a_tunnel_is_not_taken_for_a_rig() {
 }
 
 #[test]
-fn writers_at_once_lose_nothing() {
+fn concurrent_merges_lose_no_entries() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = &folder.path().join("config");
     std::thread::scope(|scope| {
@@ -112,7 +112,7 @@ fn writers_at_once_lose_nothing() {
 }
 
 #[test]
-fn a_rig_keeps_its_entry_true_and_takes_only_its_own_away() {
+fn local_cluster_updates_and_removes_only_its_entry() {
     let folder = tempfile::tempdir().expect("a folder");
     let rig = Layout::new(folder.path(), "demo").expect("a layout");
     fs::create_dir_all(rig.cluster()).expect("made");
@@ -142,7 +142,7 @@ fn a_rig_keeps_its_entry_true_and_takes_only_its_own_away() {
 }
 
 #[test]
-fn another_authority_and_key_go_where_the_old_are_and_nowhere_else() {
+fn rotation_updates_only_matching_ca_and_key() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = ["config", "missing"].map(|name| folder.path().join(name));
     let old = demo("https://10.0.2.11:6443", "one");

@@ -1,8 +1,8 @@
-//! What of a machine's console is worth a line of `podium up`, and how long each phase of its boot took.
+//! Console parser for `podium up`: boot progress lines and boot phase timings.
 
 use std::collections::BTreeMap;
 
-/// What one machine has told so far.
+/// The boot progress of one machine.
 #[derive(Debug, Default)]
 pub(crate) struct BootProgress {
     /// Phases in their order, with milliseconds.
@@ -10,13 +10,13 @@ pub(crate) struct BootProgress {
     /// Seconds since the kernel started.
     address_at: Option<f64>,
     ready_at: Option<f64>,
-    /// What the node says of itself and the cluster.
+    /// The node's latest status report.
     report: Option<String>,
 }
 
 impl BootProgress {
-    /// The line's news, if it is any: an address, a phase that failed, and whatever changes in what the node says, which is
-    /// whom it sees and who is missing as long as there is no cluster.
+    /// Processes a console line and returns any progress message: an address, a failed phase, or a changed node report, which lists
+    /// discovered and missing peers during bootstrap.
     pub(crate) fn hear(&mut self, line: &str) -> Option<String> {
         let (seconds, text) = timed(line)?;
         if let Some((name, milliseconds, what)) = phase(text) {
@@ -39,12 +39,12 @@ impl BootProgress {
         (text.starts_with("powering off") || text.starts_with("Podium ")).then(|| text.to_owned())
     }
 
-    /// Whether the node has said that it is ready.
+    /// Returns whether the node has reported that it is ready.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready_at.is_some()
     }
 
-    /// What the node said last.
+    /// Returns the node's latest report.
     pub(crate) fn report(&self) -> Option<&str> {
         self.report.as_deref()
     }
@@ -83,7 +83,7 @@ fn report(text: &str) -> Option<Report<'_>> {
     Some(Report { ready, message: message.trim() })
 }
 
-/// `[   3.827] text`: three digits after the point are PID 1's; the kernel's lines have six.
+/// Parses `[   3.827] text`. PID 1 prints three decimals, and the kernel six.
 fn timed(line: &str) -> Option<(f64, &str)> {
     let (seconds, text) = line.trim().strip_prefix('[')?.split_once(']')?;
     let (_, fraction) = seconds.split_once('.')?;
@@ -93,15 +93,14 @@ fn timed(line: &str) -> Option<(f64, &str)> {
     Some((seconds.trim().parse().ok()?, text.trim()))
 }
 
-/// `name   12 ms  what`.
+/// Parses a phase line: `name   12 ms  what`.
 fn phase(text: &str) -> Option<(&str, u64, &str)> {
     let (name, rest) = text.split_once(' ')?;
     let (milliseconds, what) = rest.trim_start().split_once(" ms")?;
     Some((name, milliseconds.parse().ok()?, what.trim()))
 }
 
-/// The phases of all machines next to each other, in milliseconds, and when each had its address and was ready, in seconds
-/// since its kernel started.
+/// Tabulates each machine's phase durations in milliseconds, and the seconds from kernel start to its address and to readiness.
 pub(crate) fn table(boots: &[(String, &BootProgress)]) -> String {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in boots.iter().flat_map(|(_, boot)| &boot.phases) {
@@ -133,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_failures_and_changes_of_the_report_are_news() {
+    fn addresses_failures_and_report_changes_are_shown() {
         let mut boot = BootProgress::default();
         let news: Vec<String> = [
             "[   3.827] root         2 ms  can be pivoted",

@@ -1,4 +1,4 @@
-//! `podium capture`: what passes between a rig's machines, for tcpdump and Wireshark.
+//! `podium capture`: writes a local cluster's traffic to a pcap file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 use crate::{output, progress};
 
-/// How long Ctrl-C may go unnoticed.
+/// Poll interval for Ctrl-C.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What to capture.
+/// Options of `podium capture`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(signal_hook::consts::SIGINT, Arc::clone(&stop))?;
     let limit = options.seconds.map_or(Duration::MAX, Duration::from_secs);
-    progress::during("capturing; Ctrl-C ends it", || {
+    progress::during("capturing; press Ctrl-C to stop", || {
         progress::until(limit, PAUSE, || Ok(stop.load(Ordering::Relaxed).then_some(())))
     })?;
     let out = std::path::absolute(&options.out)?;
@@ -51,7 +51,11 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
         other => return Err(control::unexpected(&other)),
     };
     let file = options.out.display().to_string();
-    let more = if missed > 0 { format!("\n{missed} more did not fit") } else { String::new() };
+    let more = if missed > 0 {
+        format!("\n{missed} more were dropped because the capture buffer was full")
+    } else {
+        String::new()
+    };
     let value = json!({"file": file, "frames": frames, "missed": missed});
     output::tell(&value, format!("{frames} frames in {file}{more}"))
 }

@@ -1,7 +1,7 @@
-//! How `podium up`, `down` and `status` talk to the process that owns a rig.
+//! Control protocol between the CLI and a local cluster's supervisor.
 //!
-//! One JSON value per line on a unix socket: the client sends one [`Request`], the supervisor answers with [`Event`]s and
-//! closes. The cluster's folder holds a link to the socket, which itself has a short path (unix(7) allows 107 bytes).
+//! Newline-delimited JSON over a Unix socket: the client sends one [`Request`], and the supervisor replies with [`Event`]s and closes. The
+//! cluster directory has a symlink to the socket, whose path is limited to 107 bytes (unix(7)).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -16,58 +16,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::progress;
 
-/// What a client asks.
+/// A request to the supervisor.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Request {
-    /// Tell the progress until the cluster is ready. If this client goes away before, the cluster is taken down.
+    /// Stream progress until the cluster is ready. Disconnecting earlier stops the cluster.
     Follow,
-    /// What there is.
+    /// Report machine and link state.
     Status,
-    /// Do something to machines or links.
+    /// Inject or clear a fault.
     Fault(Fault),
-    /// Capture what passes between `between`, or between all.
+    /// Start capturing the traffic between these endpoints, or all traffic.
     Capture {
         /// Machines and the host.
         between: Vec<LinkEnd>,
     },
     /// End a capture and write it.
     EndCapture {
-        /// Which.
         id: u64,
-        /// The file, by its absolute path.
+        /// Absolute path of the output file.
         out: PathBuf,
     },
-    /// Save the cluster as it is now.
+    /// Save a snapshot.
     Save {
-        /// To this folder, by its absolute path, which must not exist.
+        /// Absolute path of the snapshot directory, which must not exist.
         folder: PathBuf,
     },
-    /// Take everything down, by power button or by cutting the power, and end.
+    /// Stop all machines and exit.
     Down {
-        /// Cut the power.
+        /// Cut the power instead of shutting down gracefully.
         force: bool,
     },
 }
 
-/// What the supervisor says.
+/// A message from the supervisor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Event {
-    /// Something happened, so many seconds after the start.
+    /// A boot progress message.
     Progress {
-        /// Since the supervisor's start.
+        /// Seconds since the supervisor started.
         seconds: f64,
-        /// For the operator.
         text: String,
     },
     /// All nodes are ready.
     Ready {
-        /// Since the supervisor's start.
+        /// Seconds since the supervisor started.
         seconds: f64,
-        /// Where the administrator's kubeconfig is.
+        /// Path of the admin kubeconfig.
         kubeconfig: PathBuf,
-        /// What each machine's boot took; nothing if it was not booted.
+        /// The table of boot timings; empty after a snapshot restore.
         phases: String,
     },
     /// The answer to [`Request::Status`].
@@ -76,67 +74,64 @@ pub(crate) enum Event {
     Done,
     /// The answer to [`Request::Capture`].
     Capturing {
-        /// To end it by.
+        /// The ID for stopping the capture.
         id: u64,
     },
     /// The answer to [`Request::EndCapture`].
     Captured {
         /// How many frames are in the file.
         frames: usize,
-        /// How many there was no room for.
+        /// Frames dropped because the buffer was full.
         missed: u64,
     },
-    /// The answer to [`Request::Down`]: the supervisor ends now.
+    /// The response to [`Request::Down`]; the supervisor exits next.
     Down,
-    /// What was asked did not work.
+    /// The request failed.
     Failed(String),
 }
 
-/// A rig.
+/// The state of a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RigStatus {
-    /// Its machines.
     pub(crate) machines: Vec<MachineStatus>,
-    /// The links that are not good, in words.
+    /// Descriptions of the active link faults.
     pub(crate) links: Vec<String>,
-    /// The cluster's API on the host, at whichever machine answers.
+    /// Host address that forwards to any responsive API server.
     pub(crate) api: std::net::SocketAddr,
 }
 
-/// One machine of a rig.
+/// The state of one local machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MachineStatus {
-    /// Its name: n1, n2…
     pub(crate) name: String,
-    /// Whether it runs.
+    /// Whether the machine is powered on.
     pub(crate) on: bool,
-    /// Whether it is on and paused.
     pub(crate) paused: bool,
-    /// On the rig's LAN.
+    /// The machine's LAN address.
     pub(crate) address: std::net::Ipv4Addr,
-    /// Its API, from the host.
+    /// Host address of the machine's API server.
     pub(crate) api: std::net::SocketAddr,
-    /// QEMU's process.
+    /// The machine's process ID on the host.
     pub(crate) process: Option<u32>,
-    /// What its node said last on the console.
+    /// The node's latest report on the console.
     pub(crate) report: Option<String>,
 }
 
-/// One request to the owner of a rig, and its answer.
+/// Sends one request to the supervisor and returns its response.
 pub(crate) fn ask(rig: &Layout, request: &Request) -> anyhow::Result<Event> {
     let Some(mut connection) = Connection::open(&rig.cluster())? else {
         return Err(ExitReason::Unreachable.because(format!(
-            "the rig {name} is not up: `podium up --name {name}` boots it in QEMU",
+            "the local cluster {name} is not up: start it with `podium up --name {name}`",
             name = rig.name()
         )));
     };
     connection.send(request)?;
-    progress::during("waiting for the rig", || connection.event())
+    progress::during("waiting for the local cluster", || connection.event())
 }
 
-/// How a rig is.
+/// Fetches a local cluster's state.
 pub(crate) fn status(rig: &Layout) -> anyhow::Result<RigStatus> {
     match ask(rig, &Request::Status)? {
         Event::Status(status) => Ok(status),
@@ -144,9 +139,11 @@ pub(crate) fn status(rig: &Layout) -> anyhow::Result<RigStatus> {
     }
 }
 
-/// An answer that is not that to the request.
+/// Builds the error for a response of the wrong type.
 pub(crate) fn unexpected(event: &Event) -> anyhow::Error {
-    anyhow::anyhow!("the rig's supervisor is of another version of podium: it said {event:?}")
+    anyhow::anyhow!(
+        "unexpected response {event:?}: the cluster was started by another version of podium"
+    )
 }
 
 /// The link to a cluster's control socket.
@@ -154,17 +151,17 @@ pub(crate) fn link(cluster: &Path) -> PathBuf {
     cluster.join("control")
 }
 
-/// A connection to the process that owns a cluster.
+/// A connection on the supervisor's control socket.
 #[derive(Debug)]
 pub(crate) struct Connection(BufReader<UnixStream>);
 
 impl Connection {
-    /// Connects to the owner of the cluster in `cluster`; `None` if nothing runs.
+    /// Connects to the supervisor of the directory `cluster`. Returns `None` if none is running.
     pub(crate) fn open(cluster: &Path) -> anyhow::Result<Option<Self>> {
         let Ok(socket) = std::fs::read_link(link(cluster)) else { return Ok(None) };
         match UnixStream::connect(&socket) {
             Ok(stream) => Ok(Some(Self::new(stream))),
-            // Its owner was killed: the link is all that is left.
+            // A killed supervisor leaves a stale link.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -189,7 +186,7 @@ impl Connection {
         Ok(self.0.get_mut().write_all(line.as_bytes())?)
     }
 
-    /// The next value, or `None` when the other side has ended.
+    /// Receives the next value, or `None` at EOF.
     pub(crate) fn receive<T: for<'a> Deserialize<'a>>(&mut self) -> anyhow::Result<Option<T>> {
         let mut line = String::new();
         if self.0.read_line(&mut line)? == 0 {
@@ -198,18 +195,18 @@ impl Connection {
         Ok(Some(serde_json::from_str(&line)?))
     }
 
-    /// The next event; the other side's failure, or its sudden end, is an error.
+    /// Receives the next event. A reported failure or EOF is an error.
     pub(crate) fn event(&mut self) -> anyhow::Result<Event> {
         match self.receive()? {
             Some(Event::Failed(why)) => bail!(why),
             Some(event) => Ok(event),
             None => bail!(
-                "the cluster's supervisor has ended; see supervisor.log in the cluster's folder"
+                "the cluster's supervisor exited; see supervisor.log in the cluster directory"
             ),
         }
     }
 
-    /// The stream, to wait on.
+    /// Returns the socket, for polling.
     pub(crate) fn stream(&self) -> &UnixStream {
         self.0.get_ref()
     }

@@ -1,4 +1,4 @@
-//! `podium fault`: what can go wrong with a rig's machines and links, on demand.
+//! `podium fault`: injects machine and network faults into a local cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::output;
 use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 
-/// Of which cluster.
+/// Options of `podium fault`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -170,7 +170,7 @@ struct LinkRateArgs {
 #[derive(Clone, Copy, Debug)]
 struct LinkPeer(Option<LinkEnd>);
 
-/// Milliseconds from the host's time; `None`: nobody is told.
+/// Offset from the host clock in milliseconds; `None` disables the time server.
 #[derive(Clone, Copy, Debug)]
 struct ClockOffset(Option<i64>);
 
@@ -183,13 +183,12 @@ impl Link {
     }
 }
 
-/// Does it, or shows what has been done.
+/// Injects a fault, or lists the link faults.
 pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
     let Some(fault) = fault(options.kind) else {
         let links = control::status(&layout)?.links;
-        let words =
-            if links.is_empty() { "all links are good".to_owned() } else { links.join("\n") };
+        let words = if links.is_empty() { "no link faults".to_owned() } else { links.join("\n") };
         return output::tell(&json!({"links": links}), words);
     };
     match control::ask(&layout, &Request::Fault(fault))? {
@@ -198,7 +197,7 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     }
 }
 
-/// `None`: the operator only asks.
+/// Converts a subcommand to a fault; `None` for the list command.
 fn fault(kind: Kind) -> Option<Fault> {
     Some(match kind {
         Kind::Cut(link) => Fault::Link(LinkFault::Cut(link.path())),
@@ -252,14 +251,14 @@ fn time(text: &str) -> anyhow::Result<ClockOffset> {
     Ok(ClockOffset((text != "silent").then(|| offset(text)).transpose()?))
 }
 
-/// `90s`, `-2h` or `now`, in milliseconds.
+/// Parses `90s`, `-2h` or `now` into milliseconds.
 fn offset(text: &str) -> anyhow::Result<i64> {
     let (sign, length) = text.strip_prefix('-').map_or((1, text), |length| (-1, length));
     let length = if text == "now" { Duration::ZERO } else { duration(length)? };
     Ok(sign * i64::try_from(length.as_millis())?)
 }
 
-/// `100ms`, `1.5s`, `1d`.
+/// Parses a duration such as `100ms`, `1.5s` or `1d`.
 pub(crate) fn duration(text: &str) -> anyhow::Result<Duration> {
     let split = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
     let (number, unit) = text.split_at(split.unwrap_or(text.len()));
@@ -270,19 +269,20 @@ pub(crate) fn duration(text: &str) -> anyhow::Result<Duration> {
         "m" => 60.0,
         "h" => 3600.0,
         "d" => 86400.0,
-        _ => bail!("{text:?} is no time: write 100ms or 2s"),
+        _ => bail!("invalid duration {text:?}: expected a value such as 100ms or 2s"),
     };
-    let number: f64 = number.parse().with_context(|| format!("{text:?} is no time"))?;
+    let number: f64 = number.parse().with_context(|| format!("invalid duration {text:?}"))?;
     Ok(Duration::try_from_secs_f64(number * seconds)?)
 }
 
-/// `10%` or `0.5%`, in thousandths.
+/// Parses `10%` or `0.5%` into per mille.
 fn per_mille(text: &str) -> anyhow::Result<u16> {
     let number = text.strip_suffix('%').unwrap_or(text);
-    let percent: f64 =
-        number.parse().with_context(|| format!("{text:?} is no share: write 10%"))?;
+    let percent: f64 = number
+        .parse()
+        .with_context(|| format!("invalid percentage {text:?}: expected a value such as 10%"))?;
     if !(0.0..=100.0).contains(&percent) {
-        bail!("{text:?}: a share is 0% to 100%");
+        bail!("{text:?} must be between 0% and 100%");
     }
     // Truncation is exact: the value is whole and small.
     Ok((percent * 10.0).round() as u16)
@@ -308,7 +308,7 @@ mod tests {
     const N2: LinkEnd = LinkEnd::Machine(1);
 
     #[test]
-    fn what_an_operator_writes_is_what_happens() {
+    fn fault_arguments_parse_to_expected_faults() {
         let both = links::Path { from: N1, to: Some(N2), one_way: false };
         let all = links::Path { from: N1, to: None, one_way: true };
         let host = links::Path { from: N1, to: Some(LinkEnd::Host), one_way: false };
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_fault_arguments_are_rejected() {
         for words in ["cut n1", "cut n1 3", "delay n1 n2 fast", "loss n1 n2 101%", "pause host"] {
             let line =
                 FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));

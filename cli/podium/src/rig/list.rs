@@ -1,4 +1,4 @@
-//! `podium list`: the rigs of a folder, side by side.
+//! `podium list`: lists the local clusters in a directory.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::{output, progress};
 pub(super) fn run(dir: &Path) -> anyhow::Result<()> {
     let rigs = names(&dir.join("clusters"))?.into_iter().filter_map(|name| super::find(dir, &name));
     let rigs: Vec<Value> =
-        progress::during("asking the rigs", || rigs.map(|it| look(&it)).collect());
+        progress::during("querying local clusters", || rigs.map(|it| look(&it)).collect());
     let width = rigs.iter().map(|rig| text(rig, "/name").len()).fold(4, usize::max);
     let line = |[name, state, machines, api, kubeconfig]: [&str; 5]| {
         format!("{name:width$}  {state:7}  {machines:>8}  {api:23}  {kubeconfig}\n")
@@ -38,7 +38,7 @@ fn look(rig: &Layout) -> Value {
     json!({"name": rig.name(), "state": state, "machines": machines, "api": api, "kubeconfig": kubeconfig})
 }
 
-/// What is in a folder, in order; nothing if it is not there.
+/// Returns a directory's sorted entry names, or none if it does not exist.
 fn names(folder: &Path) -> anyhow::Result<Vec<String>> {
     let mut names = Vec::new();
     if folder.is_dir() {

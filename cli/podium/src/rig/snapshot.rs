@@ -1,4 +1,4 @@
-//! `podium snapshot`: a running cluster, saved, and clusters that go on from there.
+//! `podium snapshot`: saves and restores running local clusters.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::rig::network::{Access, Network};
 use crate::rig::{NameArgs, up};
 use crate::{cluster_name, output, progress};
 
-/// What to do with a snapshot.
+/// Subcommands of `podium snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Snapshot a cluster's machines, disks and network. Pauses it for a few seconds.
@@ -35,7 +35,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Which cluster, and what the snapshot is called.
+/// Options of `podium snapshot save`.
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub(crate) struct SaveArgs {
     snapshot: String,
 }
 
-/// Which snapshot, and what the new cluster is called.
+/// Options of `podium snapshot load`.
 #[derive(Debug, Args)]
 pub(crate) struct LoadArgs {
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// The cluster, with its machines going on.
+    /// Restores the cluster and resumes its machines.
     pub(crate) fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         let snapshot = Snapshot::open(&layout.snapshots().join(&self.snapshot))?;
         let image = self.image.clone().unwrap_or_else(|| layout.default_image());
@@ -93,7 +93,6 @@ impl LoadArgs {
     }
 }
 
-/// Does it.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Save(save) => save_cluster(&Layout::new(dir, &save.name.name)?, &save.snapshot),
@@ -151,8 +150,9 @@ fn list(folder: &Path) -> anyhow::Result<()> {
 fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
     let folder = snapshots.join(name);
     if !folder.exists() {
-        let words =
-            format!("there is no snapshot {name}; `podium snapshot list` shows what there is");
+        let words = format!(
+            "there is no snapshot {name}; `podium snapshot list` shows the existing snapshots"
+        );
         return Err(ExitReason::NotFound.because(words));
     }
     progress::during("deleting", || std::fs::remove_dir_all(&folder))

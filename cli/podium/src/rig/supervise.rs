@@ -1,8 +1,7 @@
-//! The process that owns a rig: its network, its registry and its machines.
+//! The supervisor process that owns a local cluster's network, registry and machines.
 //!
-//! One thread. It boots the cluster, or lets a saved one go on, serves one control connection at a time (faults already while
-//! it boots), and ends when it is told to, when it gets SIGTERM, or when the client that started it goes away before the
-//! cluster is ready. However it ends, the kernel kills what it started.
+//! It boots or restores the cluster and serves one control connection at a time, including fault requests during boot. It exits on request,
+//! on SIGTERM, or if its starting client disconnects before the cluster is ready. The kernel then kills its children.
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -27,24 +26,24 @@ mod rig_state;
 
 use rig_state::RigState;
 
-/// One machine under emulation on a busy two-core host takes half a minute; each further one takes its share of the host.
+/// Boot timeout. One emulated machine takes half a minute on a busy two-core host, and each additional machine adds to that.
 const READY_LIMIT: Duration = Duration::from_secs(240);
 const READY_LIMIT_EACH: Duration = Duration::from_secs(60);
-/// Pods get their grace, 30 s by default, and an emulated machine its time.
+/// Shutdown timeout: the default 30 s pod grace period plus emulation overhead.
 const SHUT_DOWN_LIMIT: Duration = Duration::from_secs(90);
-/// From the API's word that a node is Ready to its own.
+/// Time for the console to report readiness after the API does.
 const REPORT_LIMIT: Duration = Duration::from_secs(15);
 /// Every outbound flow takes a file descriptor, and the usual soft limit is 1024.
 const DESCRIPTORS: u64 = 8192;
-/// How long a signal may go unnoticed.
+/// Poll interval for signals.
 const TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
-/// How a rig begins.
+/// The way in which a local cluster starts.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StartMode {
-    /// Its machines boot.
+    /// Boot the machines.
     Up(Box<up::Options>),
-    /// They go on from a snapshot.
+    /// Restore a snapshot.
     Load(snapshot::LoadArgs),
 }
 
@@ -56,7 +55,7 @@ impl StartMode {
         }
     }
 
-    /// The cluster with its machines on.
+    /// Creates the cluster and powers it on.
     fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         match self {
             Self::Up(options) => {
@@ -72,7 +71,7 @@ impl StartMode {
     }
 }
 
-/// Runs a rig until it is told to end.
+/// Runs the supervisor until it is stopped.
 pub(crate) fn run(dir: &Path, beginning: &StartMode) -> anyhow::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.map(|it| it.max(DESCRIPTORS).min(maximum.unwrap_or(u64::MAX)));
@@ -93,14 +92,14 @@ pub(crate) fn run(dir: &Path, beginning: &StartMode) -> anyhow::Result<()> {
     }
     let mut starter = Connection::new(listener.accept()?.0);
     if !matches!(starter.receive()?, Some(Request::Follow)) {
-        bail!("a supervisor is started by `podium up`");
+        bail!("the supervisor must be started by `podium up`");
     }
     let ended = match Supervisor::start(layout, beginning, listener, stop, &mut starter) {
         Ok(supervisor) => supervisor.boot_and_serve(&mut starter),
         Err(error) => Err(error),
     };
     if let Err(error) = &ended {
-        // Nobody may be left to hear it; the log has it then.
+        // The client may have disconnected; the error is also logged.
         let _ = starter.send(&Event::Failed(format!("{error:#}")));
     }
     drop(folder);
@@ -116,7 +115,7 @@ struct Supervisor {
     verbose: bool,
 }
 
-/// What a turn leads to.
+/// The outcome of one iteration of the control loop.
 #[derive(PartialEq, Eq)]
 enum LoopControl {
     Next,
@@ -167,7 +166,7 @@ impl Supervisor {
         self.rig.cluster.shut_down(SHUT_DOWN_LIMIT)
     }
 
-    /// A machine says that it is ready when the API has heard it, so its console may be a moment behind.
+    /// Waits for the console readiness reports, which trail the API slightly.
     fn wait_for_reports(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
         let all_say_so = || {
             self.tell(starter)?;
@@ -176,7 +175,7 @@ impl Supervisor {
         progress::until(REPORT_LIMIT, Duration::from_millis(50), all_say_so).map(drop)
     }
 
-    /// Tells what the machines have said.
+    /// Forwards console progress to the client.
     fn tell(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
         for (index, text) in self.rig.hear() {
             if self.verbose || boot::is_milestone(&text) {
@@ -186,7 +185,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Until every machine that is meant to run is Ready.
+    /// Waits until every machine that should be running is Ready.
     fn boot(&mut self, starter: &mut Connection) -> anyhow::Result<LoopControl> {
         let machines = u32::try_from(self.rig.cluster.machines().len()).unwrap_or(u32::MAX);
         let limit = READY_LIMIT + READY_LIMIT_EACH * machines;
@@ -197,11 +196,11 @@ impl Supervisor {
                 return Ok(LoopControl::Next);
             }
             if self.stop.load(Ordering::Relaxed) || hung_up(starter) {
-                bail!("taken down before it was ready");
+                bail!("the cluster was stopped before it became ready");
             }
             if let Some(index) = self.rig.ended_by_itself() {
                 let consoles = self.rig.cluster.consoles();
-                bail!("{} has switched itself off\n{consoles}", machine_name(index));
+                bail!("{} powered off unexpectedly\n{consoles}", machine_name(index));
             }
             if self.started.elapsed() > limit {
                 let why = match missing {
@@ -209,18 +208,18 @@ impl Supervisor {
                         let names: Vec<_> = missing.into_iter().map(machine_name).collect();
                         format!("not Ready: {}", names.join(", "))
                     }
-                    Err(error) => format!("the API does not answer: {error:#}"),
+                    Err(error) => format!("the API server does not respond: {error:#}"),
                 };
                 let consoles = self.rig.cluster.consoles();
                 bail!("not ready after {}s: {why}\n{consoles}", limit.as_secs());
             }
             if self.turn()? == LoopControl::Down {
-                bail!("taken down before it was ready");
+                bail!("the cluster was stopped before it became ready");
             }
         }
     }
 
-    /// Waits a moment for a client, and answers it.
+    /// Waits briefly for a client and handles its request.
     fn turn(&mut self) -> anyhow::Result<LoopControl> {
         let ready = {
             let mut fds = [PollFd::new(&self.listener, PollFlags::IN)];
@@ -230,7 +229,7 @@ impl Supervisor {
             return Ok(LoopControl::Next);
         }
         let mut client = Connection::new(self.listener.accept()?.0);
-        // A client that went away in between is no reason to end.
+        // A client disconnect must not stop the supervisor.
         Ok(self.rig.answer(&mut client).unwrap_or(LoopControl::Next))
     }
 

@@ -27,12 +27,12 @@ use crate::rig::network::{Access, Network};
 use crate::rig::{self, NameArgs, disk};
 use crate::{output, progress};
 
-/// What the supervisor has said, in the cluster's folder.
+/// File name of the supervisor's log in the cluster directory.
 pub(super) const SUPERVISOR_LOG: &str = "supervisor.log";
 /// The supervisor only has to bind a socket, or to exit.
 const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
 
-/// What to boot.
+/// Options of `podium up`.
 #[derive(Debug, Args, Clone)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -108,7 +108,7 @@ pub(crate) struct Options {
     pub(crate) verbose: bool,
 }
 
-/// What to end.
+/// Options of `podium down`.
 #[derive(Debug, Args)]
 pub(crate) struct DownArgs {
     #[command(flatten)]
@@ -122,7 +122,7 @@ pub(crate) struct DownArgs {
 }
 
 impl Options {
-    /// The rig's options. Grows existing disks if `--disk` asks for that.
+    /// Builds the cluster options, and grows existing disks if `--disk` requires it.
     pub(crate) fn cluster(&self, layout: Layout) -> anyhow::Result<ClusterOptions> {
         let image = self.image.clone().unwrap_or_else(|| layout.default_image());
         let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
@@ -162,7 +162,7 @@ impl Options {
         options.with_single_cluster()
     }
 
-    /// With the parts of the bundle in its place. A cluster that has formed before has its manifests.
+    /// Expands `--bundle` into its image, archives and, for a new cluster, manifests.
     fn unbundled(&self, is_new: bool) -> anyhow::Result<Self> {
         let mut options = self.clone();
         if let Some(folder) = options.bundle.take() {
@@ -234,7 +234,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     start(dir, &layout, options.words(), options.merge, &Archives::open(&options.load)?)
 }
 
-/// Starts a supervisor by these words of its command line, and follows it until the cluster is ready.
+/// Starts a supervisor with these arguments and shows its progress until the cluster is ready.
 pub(crate) fn start(
     dir: &Path,
     layout: &Layout,
@@ -244,14 +244,14 @@ pub(crate) fn start(
 ) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.cluster())?;
     if Connection::open(&layout.cluster())?.is_some() {
-        bail!("cluster {} is up already; `podium down` ends it", layout.name());
+        bail!("cluster {} is up already; stop it with `podium down`", layout.name());
     }
     remove_stale_socket(layout);
     let mut connection = start_supervisor(dir, layout, words)?;
     let started = Instant::now();
     connection.send(&Request::Follow)?;
-    // Ctrl-C ends this process, as it does any; the supervisor sees the connection end, and takes the cluster down.
-    let (kubeconfig, phases) = progress::during("the machines start", || {
+    // Ctrl-C kills this process. The supervisor sees the disconnect and stops the cluster.
+    let (kubeconfig, phases) = progress::during("starting the machines", || {
         loop {
             match connection.event().with_context(|| format!("start cluster {}", layout.name()))? {
                 Event::Progress { seconds, text } => {
@@ -269,15 +269,19 @@ pub(crate) fn start(
     progress::note(if phases.is_empty() { phases } else { format!("\n{phases}\n") });
     let name = layout.name();
     if let Err(error) = kubeconfig_merge::renew(layout) {
-        progress::note(format!("a kubeconfig still has the rig's old port: {error:#}"));
+        progress::note(format!(
+            "cannot update the cluster's port in a merged kubeconfig: {error:#}"
+        ));
     }
     let loaded = images.load(|| SecretsDir::of(layout).api(dir));
-    loaded.with_context(|| format!("cluster {name} is up, but without all its images"))?;
+    loaded.with_context(|| format!("cluster {name} is up, but loading its images failed"))?;
     let words = if merges {
         let file = kubeconfig_merge::target(None, dir)?;
         let context =
             kubeconfig_merge::add(&file, &kubeconfig_merge::context_of(layout)?, Some(layout))
-                .with_context(|| format!("cluster {name} is up, but not in your kubeconfig"))?;
+                .with_context(|| {
+                    format!("cluster {name} is up, but merging its kubeconfig failed")
+                })?;
         kubeconfig_merge::added(&file, &context)
     } else {
         format!(
@@ -288,20 +292,21 @@ pub(crate) fn start(
     output::tell(&json!({"cluster": name, "kubeconfig": kubeconfig, "seconds": seconds}), words)
 }
 
-/// Ends a cluster; its disks stay unless they are to be deleted.
+/// Stops a cluster, and keeps its disks unless `--delete` is given.
 pub(crate) fn down(dir: &Path, DownArgs { name, force, delete }: &DownArgs) -> anyhow::Result<()> {
     let name = &name.name;
     let layout = Layout::new(dir, name)?;
     if rig::find(dir, name).is_none() && layout.cluster().join("worker.yaml").exists() {
         bail!(
-            "cluster {name} is no rig, and {} may have the only key of machines elsewhere: remove it yourself if you are sure",
+            "{name} is not a local cluster, and {} may hold the only key to remote machines: delete it manually if \
+             you are sure",
             layout.cluster().display()
         );
     }
     let was_up = Connection::open(&layout.cluster())?.is_some();
     if was_up {
         let request = Request::Down { force: *force };
-        match progress::during("the machines shut down", || control::ask(&layout, &request))? {
+        match progress::during("shutting down the machines", || control::ask(&layout, &request))? {
             Event::Down => {}
             other => return Err(control::unexpected(&other)),
         }
@@ -331,15 +336,15 @@ fn remove_stale_socket(layout: &Layout) {
     let _ = std::fs::remove_file(link);
 }
 
-/// Deletes all that there is of a rig; gives lines that say so.
+/// Deletes a local cluster's files and kubeconfig entries, and returns a summary.
 fn remove(layout: &Layout) -> anyhow::Result<String> {
     let mut words = "\nits disks and secrets are deleted".to_owned();
     match kubeconfig_merge::forget(layout) {
         Ok(files) => {
-            words.extend(files.iter().map(|it| format!("\nit is taken out of {}", it.display())));
+            words.extend(files.iter().map(|it| format!("\nit was removed from {}", it.display())));
         }
         Err(error) => progress::note(format!(
-            "{error:#}; `podium kubeconfig --remove --name {}` tries again",
+            "{error:#}; retry with `podium kubeconfig --remove --name {}`",
             layout.name()
         )),
     }
@@ -367,7 +372,7 @@ fn start_supervisor(
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output)
-        // Not in the terminal's group: its Ctrl-C is this process's to handle.
+        // A separate process group, so that Ctrl-C reaches only this process.
         .process_group(0);
     let mut supervisor = command.spawn().context("start the supervisor")?;
     let connection = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
@@ -376,6 +381,6 @@ fn start_supervisor(
     })?;
     connection.flatten().with_context(|| {
         let said = std::fs::read_to_string(&log).unwrap_or_default();
-        format!("the supervisor does not start: {}", said.trim())
+        format!("the supervisor failed to start: {}", said.trim())
     })
 }

@@ -1,4 +1,4 @@
-//! What the commands do and tell, for people and for programs.
+//! Tests of command behavior and of text and JSON output.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::fixture::{Fixture, MACHINES, user};
 
 #[test]
-fn status_asks_who_is_not_well_and_can_be_checked() {
+fn status_queries_unhealthy_machines_and_supports_check() {
     let world = Fixture::new();
     let picture = world.run("status").ok();
     assert!(picture.starts_with("cluster podium: 1 of 2 nodes Ready\n"), "{picture}");
@@ -24,10 +24,10 @@ fn status_asks_who_is_not_well_and_can_be_checked() {
 }
 
 #[test]
-fn why_tells_cause_and_next_step_and_ends_with_how_bad_it_is() {
+fn why_prints_cause_and_remedy_and_sets_exit_code() {
     let world = Fixture::new();
     let all = world.run("why");
-    assert!(all.out.starts_with("Critical: NodeDown\n  Node n2 is silent"), "{all:?}");
+    assert!(all.out.starts_with("Critical: NodeDown\n  Node n2 is unreachable"), "{all:?}");
     assert!(all.out.contains("\n  Next: Check its power") && all.code == 6, "{all:?}");
     assert_eq!(world.run("why n1").ok(), "Node n1 is ready.\n");
     assert_eq!(world.json("why upgrade")["severity"], "Fine");
@@ -43,7 +43,7 @@ fn why_tells_cause_and_next_step_and_ends_with_how_bad_it_is() {
 }
 
 #[test]
-fn a_list_is_read_to_its_last_page() {
+fn lists_are_fully_paginated() {
     let world = Fixture::new();
     for number in 0..500 {
         world.send("POST", MACHINES, &json!({"metadata": {"name": format!("m{number}")}}));
@@ -52,9 +52,9 @@ fn a_list_is_read_to_its_last_page() {
 }
 
 #[test]
-fn machines_are_told_and_asked() {
+fn machine_commands_read_and_update_machines() {
     let world = Fixture::new();
-    assert_eq!(world.run("promote n2").ok(), "n2 gets the next vote\n");
+    assert_eq!(world.run("promote n2").ok(), "n2 will become the next voter\n");
     let voters = world.json("voters");
     assert_eq!(
         (&voters["machines"][1]["voting"], &voters["mayFail"]),
@@ -73,18 +73,18 @@ fn machines_are_told_and_asked() {
     world.run("reset n1 --state").fails(1, "`podium demote n1`");
     assert_eq!(world.json("reset n2 --state")["forgets"], "state");
     assert_eq!(world.json("support --out all.tar"), json!({"file": "all.tar", "missing": []}));
-    world.run("support --out none.tar --endpoint 127.0.0.1:1").fails(3, "not reached");
+    world.run("support --out none.tar --endpoint 127.0.0.1:1").fails(3, "cannot reach");
     assert!(world.path("work/all.tar").exists() && !world.path("work/none.tar").exists());
 }
 
 #[test]
-fn an_image_is_handed_over_or_named() {
+fn upgrade_uploads_or_references_image() {
     let world = Fixture::new();
     world.write("work/new.efi", &"x".repeat(600_000));
     world.write("work/new.efi.sig", "a+b/=\n");
     world
         .run("upgrade new.efi")
-        .fails(1, "n1 refuses the image\n  image: 600000 bytes, Some(\"a+b/=\")");
+        .fails(1, "n1 rejected the image\n  image: 600000 bytes, Some(\"a+b/=\")");
     let url =
         format!("--url https://example.com/podium-0.2.0.efi --digest sha256:{}", "0".repeat(64));
     assert_eq!(world.json(&format!("upgrade {url} --no-wait"))["done"], false);
@@ -92,7 +92,7 @@ fn an_image_is_handed_over_or_named() {
 }
 
 #[test]
-fn a_person_gets_the_way_to_the_cluster_and_nothing_of_who_let_them_in() {
+fn user_kubeconfig_has_servers_but_no_admin_credentials() {
     let world = Fixture::new();
     let config = world.json("user add anna --role view --namespace default");
     assert_eq!(config["clusters"][0]["cluster"]["server"], world.url);
@@ -106,7 +106,7 @@ fn a_person_gets_the_way_to_the_cluster_and_nothing_of_who_let_them_in() {
 }
 
 #[test]
-fn top_is_one_plain_frame_of_what_one_may_see() {
+fn top_prints_one_frame_of_permitted_objects() {
     let world = Fixture::new();
     let frame = world.run("top").ok();
     assert!(frame.contains("250m  [###.......]  25%   512Mi  [#####.....]  50%"), "{frame}");
@@ -127,11 +127,11 @@ fn top_is_one_plain_frame_of_what_one_may_see() {
     let bob = world.kubeconfig(&Value::Null, &user(&world.pki.identity("bob", &[])));
     let frame = world.run(&format!("top {bob}")).ok();
     assert!(frame.contains("default/web"), "{frame}");
-    assert!(frame.contains("? the list of nodes: you may not see it"), "{frame}");
+    assert!(frame.contains("? the list of nodes: permission denied"), "{frame}");
 }
 
 #[test]
-fn top_follows_the_cluster_and_the_keys_and_gives_the_terminal_back() {
+fn top_refreshes_handles_keys_and_restores_terminal() {
     let (world, limit) = (Fixture::new(), Duration::from_secs(120));
     let mut terminal =
         Terminal::start(world.command("top --interval 1"), 30, 100).expect("started");
@@ -147,7 +147,7 @@ fn top_follows_the_cluster_and_the_keys_and_gives_the_terminal_back() {
 }
 
 #[test]
-fn shells_and_the_manual_know_the_commands() {
+fn completions_and_man_pages_list_commands() {
     let world = Fixture::new();
     for shell in ["zsh", "fish", "bash"] {
         let script = world.run(&format!("completion {shell}")).ok();

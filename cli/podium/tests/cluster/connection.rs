@@ -1,4 +1,4 @@
-//! Which cluster is meant, who asks, and how a script hears that it has not worked.
+//! Tests of cluster selection, authentication and connection exit codes.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::fixture::{CommandOutput, DEAD, Fixture, user};
 use crate::pki::Pki;
 
-/// The token of an account that may do everything.
+/// Returns the token of a ServiceAccount with full permissions.
 fn token(world: &Fixture) -> String {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     world.send("POST", accounts, &json!({"metadata": {"name": "robot"}}));
@@ -21,7 +21,7 @@ fn token(world: &Fixture) -> String {
 }
 
 #[test]
-fn an_option_goes_before_the_variable_that_before_a_rig_and_that_before_the_home() {
+fn cluster_selection_prefers_flag_env_local_then_home() {
     let world = Fixture::new();
     world.run("voters").ok();
     world.run("voters --context podium").ok();
@@ -32,7 +32,9 @@ fn an_option_goes_before_the_variable_that_before_a_rig_and_that_before_the_home
     );
 
     world.write("work/.podium/clusters/demo/machines/n1/console.log", "on the console\n");
-    world.run("status").fails(3, "the rig demo is not up: `podium up --name demo`");
+    world
+        .run("status")
+        .fails(3, "the local cluster demo is not up: start it with `podium up --name demo`");
     assert_eq!(world.run("logs").ok(), "on the console\n");
 
     let dead = world.write("dead", &world.pki.kubeconfig(DEAD));
@@ -42,28 +44,28 @@ fn an_option_goes_before_the_variable_that_before_a_rig_and_that_before_the_home
     with("voters", &format!("/missing:{home}:{dead}")).ok();
     with("voters", &dead).fails(3, "127.0.0.1:1: Connection refused");
     with(&format!("voters --kubeconfig {home}"), &dead).ok();
-    with("status --name demo", &home).fails(3, "the rig demo is not up");
-    with("voters --name other", &home).fails(3, "cluster other has no secrets here");
-    with("voters", "/missing").fails(3, "no cluster is named");
+    with("status --name demo", &home).fails(3, "the local cluster demo is not up");
+    with("voters --name other", &home).fails(3, "no credentials found for cluster other");
+    with("voters", "/missing").fails(3, "no cluster is selected");
     with("voters --context other", &home).fails(3, "there is no context \"other\"");
     with("voters --context podium --name demo", &home).fails(2, "cannot be used with");
 }
 
 #[test]
-fn a_user_is_known_by_files_by_a_token_or_by_a_plug_in() {
+fn user_authenticates_by_files_token_or_exec_plugin() {
     let world = Fixture::new();
     let (me, token) = (world.pki.self_signed(true), token(&world));
     world.write("keys/ca", &world.pki.authority_pem());
     world.write("keys/crt", &me.certificate_pem);
     world.write("keys/key", &me.key.serialize_pem());
     world.write("keys/token", &format!("{token}\n"));
-    // What it gives first has expired.
+    // The plugin's first token has expired.
     let script = r#"#!/bin/sh
 case "$KUBERNETES_EXEC_INFO" in *'"interactive":false'*) ;; *) exit 1;; esac
 if [ -e "$1" ]; then token=$TOKEN; else token=old; touch "$1"; fi
 echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": {"token": "'$token'"}}'
 "#;
-    // The shell reads it: a file that this process has just written may be busy for exec.
+    // Run it through the shell, because executing a just-written file can fail with ETXTBSY.
     let script = world.write("keys/login", script);
     let exec = json!({
         "apiVersion": "client.authentication.k8s.io/v1", "command": "sh", "args": [script, world.path("ran")],
@@ -75,7 +77,7 @@ echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential"
     run(&json!({"token": token})).ok();
     run(&json!({"tokenFile": "token"})).ok();
     run(&json!({"exec": exec})).ok();
-    run(&json!({"token": "old"})).fails(4, "does not know you");
+    run(&json!({"token": "old"})).fails(4, "authentication failed");
     run(&user(&world.pki.identity("bob", &[]))).fails(4, "kubectl auth can-i");
     run(&json!({"exec": {"command": "./gone", "installHint": "Get it."}})).fails(4, "Get it.");
     run(&json!({"token": token, "as": "bob"})).fails(1, "`as`");
@@ -83,7 +85,7 @@ echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential"
 }
 
 #[test]
-fn a_server_is_trusted_as_the_kubeconfig_says() {
+fn server_verification_follows_kubeconfig() {
     let world = Fixture::new();
     let me = user(&world.pki.self_signed(true));
     let run = |cluster: Value| world.run(&format!("voters {}", world.kubeconfig(&cluster, &me)));
@@ -93,11 +95,11 @@ fn a_server_is_trusted_as_the_kubeconfig_says() {
     run(json!({"tls-server-name": "elsewhere"})).fails(3, "certificate");
     run(json!({"server": world.url.replace("127.0.0.1", "localhost")})).ok();
     run(json!({"certificate-authority-data": null, "insecure-skip-tls-verify": true})).ok();
-    run(json!({"insecure-skip-tls-verify": true})).fails(1, "take one out");
+    run(json!({"insecure-skip-tls-verify": true})).fails(1, "remove one");
 }
 
 #[test]
-fn servers_that_are_dead_or_hang_are_passed() {
+fn dead_and_hanging_servers_are_skipped() {
     let world = Fixture::new();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let hangs = format!("https://{}", listener.local_addr().expect("bound"));
@@ -107,27 +109,27 @@ fn servers_that_are_dead_or_hang_are_passed() {
     let several = world.kubeconfig(&json!({"server": DEAD, "extensions": more}), &me);
     assert_eq!(world.json(&format!("demote n2 {several}"))["voting"], "Denied");
     world.run(&format!("voters --endpoint {DEAD},{}", world.url)).ok();
-    world.run("voters --endpoint 127.0.0.1:1").fails(3, "--endpoint names another");
+    world.run("voters --endpoint 127.0.0.1:1").fails(3, "try another machine with --endpoint");
 }
 
 #[test]
-fn what_is_for_rigs_says_so_and_spares_the_keys_of_other_clusters() {
+fn local_commands_reject_remote_clusters_and_keep_their_keys() {
     let world = Fixture::new();
     for words in
         ["fault heal --context podium", "down --kubeconfig a", "snapshot save a --endpoint b"]
     {
-        world.run(words).fails(2, "only for a rig");
+        world.run(words).fails(2, "only on a local cluster");
     }
-    world.run("fault heal").fails(3, "boots it in QEMU");
+    world.run("fault heal").fails(3, "start it with `podium up");
     let key = world.json("cluster new --name shed")["adminKey"].take();
-    world.run("down --delete --name shed").fails(1, "is no rig");
+    world.run("down --delete --name shed").fails(1, "is not a local cluster");
     let key = std::fs::metadata(world.path("work").join(key.as_str().expect("a path")));
     assert_eq!(key.expect("still there").permissions().mode() & 0o777, 0o600);
-    world.run("voters --name shed").fails(3, "Name one with --endpoint");
+    world.run("voters --name shed").fails(3, "pass --endpoint");
 }
 
 #[test]
-fn a_deleted_rig_leaves_the_kubeconfig_that_it_was_merged_into() {
+fn deleted_local_cluster_is_removed_from_merged_kubeconfig() {
     let world = Fixture::new();
     let own = world.pki.kubeconfig(&world.url);
     let merged = world.write("home/.kube/config", &own.replace(": podium", ": podium-demo"));
@@ -137,6 +139,6 @@ fn a_deleted_rig_leaves_the_kubeconfig_that_it_was_merged_into() {
         world.write(&format!("work/.podium/clusters/demo/{file}"), &text);
     }
     world.run("voters --context podium-demo").ok();
-    assert!(world.run("down --delete").ok().contains(&format!("it is taken out of {merged}")));
+    assert!(world.run("down --delete").ok().contains(&format!("it was removed from {merged}")));
     world.run("voters").fails(3, "no current context");
 }

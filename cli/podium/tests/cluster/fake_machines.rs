@@ -1,4 +1,4 @@
-//! What machines answer, where there are none.
+//! Fake machine endpoints for the CLI tests.
 
 use std::io;
 
@@ -50,7 +50,7 @@ impl MachineStreams for FakeMachines {
         )
     }
 
-    /// Reads all of it, and refuses it with what has come.
+    /// Reads the whole upload, and rejects it with a description of what arrived.
     fn take_image<'a>(
         &'a self,
         machine: &'a str,

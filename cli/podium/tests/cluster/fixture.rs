@@ -1,4 +1,4 @@
-//! An API with two machines and a pod, and a user whose home and folder are empty.
+//! CLI test environment: an API server with two machines and a pod, and an empty home and working directory.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -21,7 +21,7 @@ use crate::fake_machines::FakeMachines;
 use crate::pki::{Identity, Pki};
 
 pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
-/// Nobody listens at a port this low.
+/// A URL on which nothing listens.
 pub(crate) const DEAD: &str = "https://127.0.0.1:1";
 
 pub(crate) struct Fixture {
@@ -32,7 +32,7 @@ pub(crate) struct Fixture {
     _runtime: tokio::runtime::Runtime,
 }
 
-/// How a command has ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub(crate) struct CommandOutput {
     pub(crate) code: i32,
@@ -41,7 +41,7 @@ pub(crate) struct CommandOutput {
 }
 
 impl Fixture {
-    /// `$HOME/.kube/config` is the administrator's.
+    /// Creates the environment, with the admin kubeconfig in `$HOME/.kube/config`.
     pub(crate) fn new() -> Self {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
@@ -81,7 +81,7 @@ impl Fixture {
         world
     }
 
-    /// n1 is well and has a pod; n2 is not.
+    /// Creates a healthy n1 with a pod, and an unhealthy n2.
     fn fill(&self) {
         for (name, ready) in [("n1", "True"), ("n2", "Unknown")] {
             let conditions = json!([{"type": "Ready", "status": ready}]);
@@ -102,7 +102,7 @@ impl Fixture {
         self.send("POST", "/api/v1/namespaces/default/pods", &pod);
     }
 
-    /// As the administrator, past the program.
+    /// Sends an admin request directly, bypassing the CLI.
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Value {
         let answer = self.admin.session().and_then(|mut it| it.request(method, path, body));
         answer.and_then(|it| it.json()).unwrap_or_else(|error| panic!("{method} {path}: {error:#}"))
@@ -112,7 +112,7 @@ impl Fixture {
         self.folder.path().join(file)
     }
 
-    /// Gives the file's path.
+    /// Writes a file and returns its path.
     pub(crate) fn write(&self, file: &str, text: &str) -> String {
         let path = self.path(file);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
@@ -120,7 +120,7 @@ impl Fixture {
         path.display().to_string()
     }
 
-    /// Writes a kubeconfig of this server and authority, or of what `cluster` says instead; gives the option that names it.
+    /// Writes a kubeconfig for this server, with overrides from `cluster`, and returns the flag that selects it.
     pub(crate) fn kubeconfig(&self, cluster: &Value, user: &Value) -> String {
         let authority = STANDARD.encode(self.pki.authority_pem());
         let mut entry = json!({"server": self.url, "certificate-authority-data": authority});
@@ -134,7 +134,7 @@ impl Fixture {
         format!("--kubeconfig={}", self.write("keys/config", &config.to_string()))
     }
 
-    /// The program with these words, which knows nothing of who runs the tests.
+    /// Builds a CLI invocation that is isolated from the test runner's environment.
     pub(crate) fn command(&self, words: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_podium"));
         command.args(words.split_whitespace()).current_dir(self.path("work"));
@@ -146,7 +146,7 @@ impl Fixture {
         CommandOutput::of(&mut self.command(words))
     }
 
-    /// What a command tells that succeeds.
+    /// Runs a command that must succeed, and parses its JSON output.
     pub(crate) fn json(&self, words: &str) -> Value {
         let out = self.run(&format!("{words} -o json")).ok();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{words}: {error}: {out}"))
@@ -173,7 +173,7 @@ impl CommandOutput {
     }
 }
 
-/// As a kubeconfig has it.
+/// Builds a kubeconfig user entry.
 pub(crate) fn user(identity: &Identity) -> Value {
     json!({
         "client-certificate-data": STANDARD.encode(&identity.certificate_pem),

@@ -1,4 +1,4 @@
-//! The program itself, with nothing but a kubeconfig, against the API on a port of this machine.
+//! Integration tests of the `podium` binary against an API server on a local port, using only a kubeconfig.
 
 mod commands;
 mod connection;

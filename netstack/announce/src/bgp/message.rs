@@ -1,4 +1,4 @@
-//! Messages as bytes (RFC 4271, 4).
+//! BGP message encoding and decoding (RFC 4271, section 4).
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ const MARKER: [u8; 16] = [0xff; 16];
 const HEADER_BYTES: usize = 19;
 const MESSAGE_BYTES_MAX: usize = 4096;
 const VERSION: u8 = 4;
-/// In the field of two bytes, for a number that needs four.
+/// The placeholder for a 4-byte ASN in the 2-byte field.
 const AS_TRANS: u16 = 23_456;
 const UNICAST: u8 = 1;
 
@@ -34,31 +34,31 @@ mod attribute {
     pub(super) const EXTENDED_LENGTH: u8 = 0x10;
 }
 
-/// A message of the router.
+/// A message received from the router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PeerMessage {
     Open(Open),
     Keepalive,
-    /// Routes, or a wish for them that was not offered to be met.
+    /// An UPDATE, or a ROUTE-REFRESH although that capability was not advertised.
     Other,
-    /// Its code and subcode.
+    /// The error code and subcode.
     Notification([u8; 2]),
 }
 
-/// What a router says of itself.
+/// The router's OPEN message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Open {
-    /// `None` if it knows no numbers of four bytes.
+    /// `None` if the router does not support 4-byte ASNs.
     pub(super) asn: Option<u32>,
     pub(super) hold_seconds: u16,
-    /// As [`family`] gives them.
+    /// AFI and SAFI values, encoded as by [`family`].
     pub(super) families: Vec<[u8; 3]>,
 }
 
-/// The code and subcode by which the router is told that its message is none.
+/// The NOTIFICATION code and subcode that report a malformed message.
 pub(super) type Malformed = [u8; 2];
 
-/// The first message and its length; `None` if not all of it is there.
+/// Parses the first message and returns it with its length, or `None` if it is incomplete.
 pub(super) fn read(bytes: &[u8]) -> Result<Option<(PeerMessage, usize)>, Malformed> {
     let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
@@ -99,7 +99,7 @@ fn read_open(body: &[u8]) -> Option<Open> {
     Some(open)
 }
 
-/// Things that each have a type, a length and a value.
+/// Parses a list of type-length-value entries.
 fn options(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut options = Vec::new();
     while !bytes.is_empty() {
@@ -111,7 +111,7 @@ fn options(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     Some(options)
 }
 
-/// AFI and SAFI of the routes to such addresses.
+/// The AFI and SAFI for the IP family of `address`.
 pub(super) fn family(address: IpAddr) -> [u8; 3] {
     [0, if address.is_ipv4() { 1 } else { 2 }, UNICAST]
 }
@@ -132,7 +132,7 @@ pub(super) fn notification(why: [u8; 2]) -> Vec<u8> {
     framed(NOTIFICATION, &[&why])
 }
 
-/// The address is at `next_hop`, which is of its family.
+/// Builds an UPDATE that advertises `address` through `next_hop`, which must be of the same IP family.
 pub(super) fn reach(
     peer: &Peer,
     next_hop: IpAddr,
@@ -142,7 +142,7 @@ pub(super) fn reach(
     let is_internal = peer.asn == peer.local_asn;
     let mut attributes = Vec::new();
     if address.is_ipv6() {
-        // Before all others (RFC 7606, 5.1).
+        // MP_REACH_NLRI must be the first attribute (RFC 7606, 5.1).
         let value = [&family(address)[..], &[16], &octets(next_hop), &[0], &prefix(address)];
         put(&mut attributes, attribute::MP_REACH, &value.concat());
     }
@@ -195,7 +195,7 @@ fn two_bytes(length: usize) -> [u8; 2] {
     u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes()
 }
 
-/// The route to one host.
+/// Encodes a host prefix (/32 or /128).
 fn prefix(address: IpAddr) -> Vec<u8> {
     [vec![if address.is_ipv4() { 32 } else { 128 }], octets(address)].concat()
 }

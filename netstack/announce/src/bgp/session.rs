@@ -1,10 +1,10 @@
-//! One connection with a router (RFC 4271, 8): bytes and time in, bytes out.
+//! I/O-free BGP session state machine (RFC 4271, section 8).
 //!
 //! ```text
-//!  OpenSent ── its OPEN fits ──► OpenConfirm ── its KEEPALIVE ──► Established: tells what differs from what it has told
+//!  OpenSent ── valid OPEN ──► OpenConfirm ── KEEPALIVE ──► Established: advertises route changes
 //! ```
 //!
-//! Whatever else comes ends it, and so does silence.
+//! An unexpected message or the expiry of the hold timer closes the session.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -12,23 +12,22 @@ use std::time::Duration;
 use super::message::{self, Open, PeerMessage};
 use super::{Peer, Routes};
 
-/// Why a session is over.
+/// The reason why a BGP session closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// By a notification with this code and subcode.
-    #[error("the router has ended the session: {} (code {}, subcode {})", meaning(*.0), .0[0], .0[1])]
+    /// The router sent a NOTIFICATION with this code and subcode.
+    #[error("the router closed the BGP session: {} (code {}, subcode {})", meaning(*.0), .0[0], .0[1])]
     Told([u8; 2]),
-    /// The hold time is over.
-    #[error("the router is silent")]
+    #[error("the router did not respond within the hold time")]
     Silent,
-    /// Bytes that are no message, or a message out of turn; the code and subcode for that.
-    #[error("the router does not keep to the protocol (code {}, subcode {})", .0[0], .0[1])]
+    /// A malformed or unexpected message, with the matching error code and subcode.
+    #[error("the router violated the BGP protocol (code {}, subcode {})", .0[0], .0[1])]
     Malformed([u8; 2]),
-    /// It is not the one that was meant.
+    /// The router's ASN differs from the configured one.
     #[error("the router's ASN is {0}")]
     OtherSystem(u32),
-    /// It lacks a capability.
-    #[error("the router takes no {0}")]
+    /// The router lacks a required capability.
+    #[error("the router does not support {0}")]
     Lacks(&'static str),
 }
 
@@ -39,23 +38,23 @@ enum State {
     Established { told: Routes },
 }
 
-/// See the module. Times are monotonic. After an [`CloseReason`] only [`Session::take_output`] is left to call.
+/// A BGP session. Times are monotonic. After a [`CloseReason`] is returned, only [`Session::take_output`] may be called.
 #[derive(Debug)]
 pub struct Session {
     peer: Peer,
     next_hop: IpAddr,
     state: State,
-    /// `None` if the router wants no keepalives.
+    /// The hold time; `None` if the router disabled keepalives.
     hold: Option<Duration>,
     heard: Duration,
     spoke: Duration,
-    /// Less than one message.
+    /// The bytes of an incomplete message.
     input: Vec<u8>,
     output: Vec<u8>,
 }
 
 impl Session {
-    /// On a connection that has just been made, and whose end here is `next_hop`.
+    /// Starts a session on a new connection whose local address is `next_hop`.
     #[must_use]
     pub fn new(peer: Peer, next_hop: IpAddr, now: Duration) -> Self {
         let hold = Some(Duration::from_secs(peer.hold_seconds.into()));
@@ -63,28 +62,24 @@ impl Session {
         Self { peer, next_hop, state, hold, heard: now, spoke: now, input: Vec::new(), output }
     }
 
-    /// Whether routes are told.
     #[must_use]
     pub fn is_established(&self) -> bool {
         matches!(self.state, State::Established { .. })
     }
 
-    /// What is to be sent.
+    /// Takes the bytes to send to the router.
     pub fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 
-    /// When [`Session::advance`] has something to do, if nothing comes before.
+    /// The next time at which [`Session::advance`] must be called.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
         let silent = self.heard.saturating_add(self.hold?);
         Some(self.next_keepalive().map_or(silent, |due| due.min(silent)))
     }
 
-    /// Takes in bytes of the router.
-    ///
-    /// # Errors
-    /// They end the session.
+    /// Processes bytes received from the router. An error closes the session.
     pub fn hear(&mut self, bytes: &[u8], now: Duration) -> Result<(), CloseReason> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
@@ -100,10 +95,7 @@ impl Session {
         Ok(())
     }
 
-    /// Tells what is new of the routes, and that this end lives.
-    ///
-    /// # Errors
-    /// The router has been silent for too long.
+    /// Queues route changes and any keepalive that is due. Fails if the hold timer has expired.
     pub fn advance(&mut self, routes: &Routes, now: Duration) -> Result<(), CloseReason> {
         if self.hold.is_some_and(|hold| now >= self.heard.saturating_add(hold)) {
             return Err(self.end(CloseReason::Silent));
@@ -149,19 +141,19 @@ impl Session {
     }
 
     fn check(&self, open: &Open) -> Result<(), CloseReason> {
-        let asn = open.asn.ok_or(CloseReason::Lacks("ASNs of four bytes"))?;
+        let asn = open.asn.ok_or(CloseReason::Lacks("4-byte ASNs"))?;
         if asn != self.peer.asn {
             return Err(CloseReason::OtherSystem(asn));
         }
         if matches!(open.hold_seconds, 1 | 2) {
             return Err(CloseReason::Malformed([2, 6]));
         }
-        // Who names no family means IPv4.
+        // A router without the multiprotocol capability supports IPv4 only.
         let plain = [message::family(Ipv4Addr::UNSPECIFIED.into())];
         let families = if open.families.is_empty() { &plain[..] } else { &open.families };
         match families.contains(&message::family(self.next_hop)) {
             true => Ok(()),
-            false => Err(CloseReason::Lacks("routes of the family of its address")),
+            false => Err(CloseReason::Lacks("routes of the session's IP family")),
         }
     }
 
@@ -176,7 +168,7 @@ impl Session {
         self.spoke = now;
     }
 
-    /// Tells the router why, unless it has said so itself.
+    /// Queues a NOTIFICATION with the reason, unless the router closed the session.
     fn end(&mut self, ending: CloseReason) -> CloseReason {
         let why = match ending {
             CloseReason::Told(_) => return ending,
@@ -192,13 +184,13 @@ impl Session {
 
 fn meaning(why: [u8; 2]) -> &'static str {
     match why {
-        [2, 2] => "it expects another localASN",
-        [2, 6] => "it wants more holdSeconds",
-        [2, _] => "it does not take this node",
-        [3, _] => "it does not take a route",
-        [4, _] => "this node was silent",
-        [6, _] => "it was told to",
-        _ => "it has not understood this node",
+        [2, 2] => "it expects a different localASN",
+        [2, 6] => "it requires a larger holdSeconds",
+        [2, _] => "it rejected this node's OPEN message",
+        [3, _] => "it rejected a route",
+        [4, _] => "its hold timer expired",
+        [6, _] => "administrative shutdown (Cease)",
+        _ => "protocol error",
     }
 }
 

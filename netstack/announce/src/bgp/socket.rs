@@ -1,4 +1,4 @@
-//! Sessions on TCP, one after the other.
+//! TCP transport for BGP sessions, with reconnection.
 
 use std::convert::Infallible;
 use std::io;
@@ -11,21 +11,21 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{CloseReason, Peer, Routes, Session};
 
-/// Between two attempts. The protocol suggests two minutes, for routers with a million routes to tell.
+/// The delay between connection attempts. The two minutes that the RFC suggests are meant for routers with a million routes.
 const RETRY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("no connection to the router: {0}")]
+    #[error("connection to the router failed: {0}")]
     Socket(#[from] io::Error),
-    #[error("the router has closed the connection")]
+    #[error("the router closed the connection")]
     Closed,
     #[error(transparent)]
     Ended(#[from] CloseReason),
 }
 
-/// Tells a router these routes for as long as it is polled; when it is dropped the connection ends, and the router forgets them.
-/// `report` hears `None` when a session stands, and why not whenever one has ended.
+/// Advertises `routes` to a router until the future is dropped, which closes the connection and so withdraws them. `report` receives `None`
+/// when a session is established and the error when one fails.
 pub async fn speak(
     peer: Peer,
     mut routes: watch::Receiver<Routes>,
@@ -65,7 +65,7 @@ async fn converse(
         }
         let wake = session.next_wake();
         tokio::select! {
-            // What has come counts before the time: it may be this end that has stood still.
+            // Read pending input before checking timers: this process may have been the one that stalled.
             biased;
             length = stream.read(&mut buffer) => match length? {
                 0 => return Err(Failure::Closed),

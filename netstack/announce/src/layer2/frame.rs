@@ -1,4 +1,4 @@
-//! The frame by which neighbours learn that an address is now here.
+//! Gratuitous ARP and unsolicited neighbour advertisement frames.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -19,17 +19,17 @@ pub(super) fn gratuitous(mac: [u8; 6], address: IpAddr) -> Vec<u8> {
 
 fn advertisement(mac: [u8; 6], address: Ipv6Addr) -> Vec<u8> {
     let ends = [address.octets(), ALL_NODES.octets()].concat();
-    // Its type, room for the checksum, and the flag Override; the option is the target's hardware address.
+    // Type, checksum placeholder and Override flag. The option is the target link-layer address.
     let mut message =
         [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &address.octets(), &[2, 1], &mac].concat();
     let sum = checksum(&[&ends[..], &[0, ADVERTISEMENT_BYTES, 0, ICMPV6], &message].concat());
     message[2..4].copy_from_slice(&sum.to_be_bytes());
-    // Only a hop limit of 255 shows that no router has passed it on.
+    // NDP requires a hop limit of 255, which proves that the packet was not routed.
     let header = [0x60, 0, 0, 0, 0, ADVERTISEMENT_BYTES, ICMPV6, 255];
     [&ALL_NODES_MAC[..], &mac, &[0x86, 0xdd], &header, &ends, &message].concat()
 }
 
-/// RFC 1071, of an even number of bytes.
+/// The Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes);
     !words.fold(0_u16, |sum, word| {

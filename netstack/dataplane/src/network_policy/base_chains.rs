@@ -1,17 +1,17 @@
-//! The sets and chains that every filter has, whatever its pods are allowed.
+//! The fixed nftables sets and chains of the NetworkPolicy filter.
 //!
 //! ```text
-//! arriving (before conntrack)  a pod's link . source not in "links" → dropped;  tunnels between nodes are not tracked
-//! entering (before services)   to a pod's or a Service's address → "inward": from no pod, tunnel or node → dropped
-//! input                        VXLAN from no node → dropped;  what a pod begins → copies, "sender";  "judged"
-//! forward                      marked → passes;  copies;  metadata;  "client";  "server";  "judged"
-//! output                       the tunnel's own, to a pod → dropped
-//!                              the gateway's → "gateway": marked → passes;  copies;  metadata;  "server";  "judged"
-//! departing                    to a pod's address → "to-pods": by no link of a pod, the tunnel or the node itself → dropped
-//! postrouting                  the gateway's, to a pod → the gateway's own address
-//! judged                       the generation has ended meanwhile → dropped;  marked
-//! client, sender               address → map "egress" → the chain of the pod's rules;  not there → dropped
-//! server, receiver             the same by the map "ingress"
+//! arriving (before conntrack)  pod interface . source not in "links" → drop;  node-to-node tunnel traffic is untracked
+//! entering (before DNAT)       to a pod or cluster IP → "inward": not from a pod, tunnel or node → drop
+//! input                        VXLAN not from a node → drop;  initiated by a pod → replica port, "sender";  "judged"
+//! forward                      marked → accept;  replica port;  metadata;  "client";  "server";  "judged"
+//! output                       tunnel traffic to a pod address → drop
+//!                              from the gateway → "gateway": marked → accept;  replica port;  metadata;  "server";  "judged"
+//! departing                    to a pod address → "to-pods": not through a pod, tunnel or local interface → drop
+//! postrouting                  from the gateway to a pod → SNAT to the gateway's address
+//! judged                       the generation changed during evaluation → drop;  otherwise mark
+//! client, sender               address → map "egress" → the pod's chain;  no entry → drop
+//! server, receiver             the same with the map "ingress"
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -29,29 +29,30 @@ use crate::overlay::{OverlayMode, VXLAN_PORT};
 use crate::pods::LINK_PREFIX;
 use crate::{Family, NODE_LINK, Protocol, node_address};
 
-/// The links of known pods, each with an address of its pod.
+/// The set of valid pairs of pod interface and source address.
 pub(super) const LINKS: &str = "links";
 /// The addresses of the cluster's machines.
 pub(super) const NODES: &str = "nodes";
-/// The addresses of pods that may ask metadata services.
+/// The addresses of pods that may reach cloud metadata services.
 pub(super) const METADATA: &str = "metadata";
-/// From a pod's address to what it is allowed as a server.
+/// The map from a pod address to its ingress rules.
 pub(super) const INGRESS: &str = "ingress";
-/// And as a client.
+/// The map from a pod address to its egress rules.
 pub(super) const EGRESS: &str = "egress";
-/// The present generation alone.
+/// A set that holds only the current generation.
 const GENERATION: &str = "generation";
 
-/// Between putting fragments together and the raw chains: a forged packet must not touch somebody's connection.
+/// After defragmentation and before the raw chains, so that a spoofed packet cannot affect a conntrack entry.
 const BEFORE_CONNTRACK: i32 = -310;
-/// `NF_IP_PRI_MANGLE`: the connection is known, and its destination still as it was sent.
+/// `NF_IP_PRI_MANGLE`: after conntrack and before DNAT.
 const BEFORE_SERVICES: i32 = -150;
-/// Behind the services' filter, which tells clients at once that a pod is gone.
+/// After the service proxy's filter chain, which rejects traffic to deleted pods.
 const BEHIND_REFUSALS: i32 = 10;
-/// Before the services' own changes of source.
+/// Before the service proxy's SNAT.
 const BEFORE_MASQUERADE: i32 = 90;
 
-/// Where clouds hand out a machine's user data, which is its config: all of them; Azure's agent; Amazon, Google and Oracle in IPv6.
+/// Cloud metadata endpoints, which serve the machine config as user data: the common IPv4 address, Azure's agent, and the IPv6 addresses of
+/// AWS, Google and Oracle.
 const METADATA_SERVICES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -59,16 +60,16 @@ const METADATA_SERVICES: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
 ];
-/// All of TCP but names: some clouds answer those, and tell the time, at the same address.
+/// All TCP ports except DNS. Some clouds serve DNS and NTP at the metadata address.
 const METADATA_PORTS: [Ports; 2] = [
     Ports { protocol: Protocol::Tcp, first: 0, last: 52 },
     Ports { protocol: Protocol::Tcp, first: 54, last: u16::MAX },
 ];
 
-/// Where a node offers the copies of replicated volumes to other nodes, at its own address among the pods' (NVMe over TCP).
+/// The NVMe/TCP port on which a node exports volume replicas, at its own address in its pod CIDR.
 const COPIES_PORT: u16 = 4420;
 
-/// The fixed part of one family's table, being written.
+/// A builder for the fixed part of one IP family's table.
 pub(super) struct BaseChains<'a> {
     pub(super) change: &'a mut Transaction,
     pub(super) family: Family,
@@ -76,7 +77,7 @@ pub(super) struct BaseChains<'a> {
 }
 
 impl BaseChains<'_> {
-    /// All of it, into a table that has no rules.
+    /// Writes all fixed sets and chains into a table that has no rules.
     pub(super) fn write(&mut self, generation: u32) {
         self.sets();
         drops::write(self.change, self.family);
@@ -94,19 +95,19 @@ impl BaseChains<'_> {
         self.judge(generation);
     }
 
-    /// The chains that know the generation, anew.
+    /// Rewrites the chains that depend on the generation.
     pub(super) fn judge(&mut self, generation: u32) {
         self.judged(generation);
         let Some(own) = self.own() else { return };
         let is_vxlan = self.around.overlay == OverlayMode::Vxlan;
         let mut chain = self.judging("forward", generation);
         if is_vxlan {
-            // On its way it might get this node's address, and be taken for the tunnel's.
+            // A forwarded packet could be masqueraded to this node's address and pass for tunnel traffic.
             chain.then(DropReason::Tunnel.verdict(), |it| {
                 it.goes_to(Protocol::Udp, VXLAN_PORT).among(AddressField::Destination, NODES);
             });
         }
-        // A pod that a Service leads to itself.
+        // Hairpin traffic: a pod reaches itself through a Service.
         chain.then(Verdict::Accept, |it| {
             it.came_by_link_of(AddressField::Destination, LINKS);
         });
@@ -135,8 +136,8 @@ impl BaseChains<'_> {
         chain.otherwise(Verdict::Goto("judged"));
     }
 
-    /// A packet keeps the rules that it has begun with, but sees the sets as they are at each look. One that a transaction has
-    /// overtaken may have found its client allowed before, and its server after: it is lost.
+    /// Drops packets whose evaluation overlapped a transaction. A packet keeps its initial rules but sees the current sets at each lookup,
+    /// so it could combine an old egress verdict with a new ingress verdict.
     fn judged(&mut self, generation: u32) {
         let (table, key) = (table_of(self.family).name, generation.to_ne_bytes());
         self.change.batch.delete(Kind::DeleteElement, |it| {
@@ -151,7 +152,7 @@ impl BaseChains<'_> {
         chain.rule(|it| it.mark(generation));
     }
 
-    /// Empties a chain, and begins it with what holds for pods and the gateway alike.
+    /// Flushes a chain and adds the rules that pods and the gateway share.
     fn judging<'a>(&'a mut self, name: &'a str, generation: u32) -> Chain<'a> {
         let family = self.family;
         self.change.empty_chain(name);
@@ -194,7 +195,7 @@ impl BaseChains<'_> {
             it.came_by_link_of(AddressField::Source, LINKS);
         });
         if family == Family::V6 {
-            // No router passes these on. What else a kernel says on a new link is not worth a record.
+            // These sources are never routed. Other ICMPv6 that a kernel sends on a new interface is dropped without a record.
             let link_local = Cidr::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
             for range in [link_local, Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 128)] {
                 chain.then(Verdict::Accept, |it| {
@@ -233,7 +234,7 @@ impl BaseChains<'_> {
             });
         }
         if tunnel.is_none() {
-            // Without a tunnel, nothing but its source tells a node from a stranger.
+            // Without a tunnel, only the source address distinguishes a node from an external host.
             for range in of_family(&around.cluster_pods, family) {
                 chain.then(Verdict::Accept, |it| {
                     it.within(AddressField::Source, range);
@@ -254,7 +255,7 @@ impl BaseChains<'_> {
         }
     }
 
-    /// Whoever is on the machine's link can give it a narrower route than the tunnel's, by a router's advertisement or by DHCP.
+    /// Keeps pod traffic in the tunnel. A host on the LAN could inject a more specific route by router advertisement or DHCP.
     fn departing(&mut self) {
         let (around, family) = (self.around, self.family);
         let Some(tunnel) = around.overlay.link() else { return };
@@ -302,7 +303,8 @@ impl BaseChains<'_> {
         chain.otherwise(Verdict::Goto("judged"));
     }
 
-    /// A pod's own node stops it, behind the Services: the next would take a packet that is masqueraded for the node's.
+    /// Blocks pod access to the volume replica port on the source node, after DNAT. The destination node could not tell a masqueraded
+    /// packet from node traffic.
     fn copies(&mut self) {
         let (around, family, own) = (self.around, self.family, self.own());
         let mut chain = self.new_chain("to-copies");
@@ -337,21 +339,21 @@ impl BaseChains<'_> {
         chain.otherwise(DropReason::Closed.verdict());
     }
 
-    /// Other nodes cannot see who has sent a packet, so the gateway has an address that nothing else of the node has.
+    /// Gives the gateway a dedicated source address, so that other nodes can identify its packets.
     fn gateway(&mut self, own: Cidr) {
         let (around, family) = (self.around, self.family);
         self.change.chain("gateway");
         self.change.base_chain("output", "filter", Hook::Output, BEHIND_REFUSALS);
         let mut chain = self.chain("output");
         if let Some(port) = around.overlay.port() {
-            // A peer that says it is at a pod's address would have the tunnel carry itself, round and round.
+            // A peer that advertises a pod address as its endpoint would make the tunnel encapsulate its own packets in a loop.
             for range in of_family(&around.cluster_pods, family) {
                 chain.then(Verdict::Drop, |it| {
                     it.comes_from(Protocol::Udp, port).within(AddressField::Destination, range);
                 });
             }
         }
-        // What it answers a pod is judged when the pod sends.
+        // Replies to a pod are covered by the evaluation of the pod's own packets.
         chain.then(Verdict::Accept, |it| {
             it.answers();
         });
@@ -369,7 +371,7 @@ impl BaseChains<'_> {
         }
     }
 
-    /// The node's part of the pod addresses. In a family without one, pods' links are closed, and there is nothing to judge.
+    /// The node's pod CIDR. In an IP family without one, all pod traffic is dropped and no policy is evaluated.
     fn own(&self) -> Option<Cidr> {
         of_family(&self.around.node_pods, self.family).next()
     }

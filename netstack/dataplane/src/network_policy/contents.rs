@@ -1,6 +1,6 @@
-//! The part of one family's table that follows from [`Rules`], and the way from one such to the next.
+//! The nftables sets and chains derived from [`Rules`], and their incremental update.
 //!
-//! The chain of a pod's rules and a set of ranges are named after what is in them, and so never change: they come and go.
+//! Pod chains and range sets are named by a hash of their content, so they are only created and deleted, never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -30,28 +30,28 @@ enum Set {
     Ranges(Ranges),
 }
 
-/// Where the map of a direction leads a pod's connections.
+/// The value of a pod's entry in the ingress or egress map.
 #[derive(Debug, PartialEq, Eq)]
 enum Target {
-    /// It is an element of a set.
+    /// A plain set element, which has no value.
     None,
     Open,
     Chain(String),
 }
 
-/// See the module.
+/// The rule-dependent contents of one IP family's table.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     sets: BTreeMap<String, Set>,
-    /// With the end of a connection that is the pod's peer.
+    /// Each chain's rules, with the address field that holds the pod's peer.
     chains: BTreeMap<String, (AddressField, AllowList)>,
-    /// What the base's sets have of this node's pods.
+    /// The elements of the fixed sets for this node's pods.
     pods: BTreeMap<(&'static str, Vec<u8>), Target>,
     nodes: Arc<BTreeSet<IpAddr>>,
     members: BTreeMap<Arc<str>, Arc<BTreeSet<Member>>>,
 }
 
-/// Gives names by a keyed hash, so that no tenant can write rules that are called like another's.
+/// Derives names with a keyed hash, so that a tenant cannot craft rules that collide with another tenant's.
 #[derive(Debug, Default)]
 pub(super) struct NameHasher(RandomState);
 
@@ -98,7 +98,7 @@ impl Contents {
         contents
     }
 
-    /// The elements of groups that `other` lacks, by their sets, of those sets that both `self` and `within` have.
+    /// Returns the group members missing from `other`, by set, for the sets that exist in both `self` and `within`.
     fn members_beyond(
         &self,
         other: &Self,
@@ -107,7 +107,7 @@ impl Contents {
     ) -> BTreeMap<String, Vec<Vec<u8>>> {
         let none = Arc::default();
         let mut beyond = BTreeMap::<Group, Vec<Vec<u8>>>::new();
-        // A set that only one has gets all its members, or goes with them.
+        // A set that exists on one side only is created or deleted with all its members.
         let is_new = |group| !other.sets.contains_key(&group_name(group));
         let has_new = self.sets.keys().any(|name| !other.sets.contains_key(name));
         for (part, members) in &self.members {
@@ -128,7 +128,7 @@ impl Contents {
     }
 }
 
-/// The set that a rule looks into.
+/// The set that a rule references.
 fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
     match allow {
         AllowRule::Peers(Peers::Group(group), _) => Some((group_name(*group), Set::Addresses)),
@@ -150,7 +150,7 @@ fn key_of(member: &Member) -> Vec<u8> {
     key
 }
 
-/// A change of one family's table, being written.
+/// A builder for an incremental update of one IP family's table.
 pub(super) struct TableDiff<'a> {
     pub(super) change: &'a mut Transaction,
     pub(super) family: Family,
@@ -159,7 +159,7 @@ pub(super) struct TableDiff<'a> {
 }
 
 impl TableDiff<'_> {
-    /// Says whether something may be forbidden now that was not.
+    /// Writes the difference and returns whether it may revoke any access.
     pub(super) fn write(&mut self, old: &Contents, new: &Contents) -> bool {
         for (name, set) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
             self.add_set(name, set);
@@ -191,7 +191,7 @@ impl TableDiff<'_> {
             .add_elements(NODES, new.difference(old).filter_map(key).map(|it| (it, Value::None)));
     }
 
-    /// What goes is first: an address may pass from one to another. Says whether anything does.
+    /// Updates set elements and returns whether any were removed. Removals come first, because an address may move between pods.
     fn elements(&mut self, old: &Contents, new: &Contents) -> bool {
         let members = old.members_beyond(new, new, self.family);
         let mut takes_away = !members.is_empty();
@@ -233,7 +233,7 @@ impl TableDiff<'_> {
         }
     }
 
-    /// A range is two elements: its first address, and the first behind it, if there is one.
+    /// Encodes each range as two elements: its start and, unless it overflows, its exclusive end.
     fn add_ranges(&mut self, set: &str, ranges: &[(IpAddr, IpAddr)]) {
         const INTERVAL_END: u32 = 1;
         let family = self.family;
@@ -278,7 +278,7 @@ impl TableDiff<'_> {
                 AllowRule::Listeners(group) => chain.then(Verdict::Return, |it| {
                     it.served_by(&group_name(*group));
                 }),
-                // Look-ups are not tracked.
+                // Cluster DNS queries bypass conntrack.
                 AllowRule::Names(protocol) if Family::of(dns) == family => {
                     chain.then(Verdict::Return, |it| {
                         it.is(AddressField::Destination, true, &octets(dns))
@@ -294,7 +294,7 @@ impl TableDiff<'_> {
     }
 }
 
-/// No rule may look into it any more.
+/// Deletes a set, which no rule may still reference.
 pub(super) fn delete_set(change: &mut Transaction, family: Family, name: &str) {
     change.batch.delete(Kind::DeleteSet, |it| {
         it.string(1, table_of(family).name).string(2, name);

@@ -1,4 +1,4 @@
-//! What was dropped, and why. The kernel counts it in two sets of bounded size, and nobody looks until somebody asks.
+//! Counters of packets dropped by the NetworkPolicy filter. The kernel keeps them in two bounded nftables sets, which are read on demand.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,41 +11,41 @@ use crate::nft::socket::NftSocket;
 use crate::nft::transaction::{Transaction, data_type};
 use crate::{DataplaneError, Family, Protocol};
 
-/// Source . destination . protocol . port . reason, each with a counter.
+/// The set of counters keyed by source, destination, protocol, port and reason.
 pub(super) const RECENT: &str = "dropped";
-/// The reasons, each with a counter.
+/// The set of counters keyed by drop reason.
 pub(super) const TOTALS: &str = "totals";
 
-/// Some hundred kilobytes of the kernel's when a scan fills it. What finds no room is still in the totals.
+/// The capacity of the set of recent drops: a few hundred kilobytes of kernel memory. Overflow still counts in the totals.
 const RECENT_MAX: u32 = 1024;
-/// Long enough to notice that something hangs, and to ask.
+/// The retention of recent drops: long enough for a user to notice a hang and investigate.
 const KEPT: Duration = Duration::from_secs(600);
-/// The kernel would else look for what has expired each second.
+/// The garbage collection interval of the set. The kernel's default is one second.
 const SWEEP_MILLISECONDS: u32 = 60_000;
 
-/// Why a packet was dropped. The numbers outlive the process, in the kernel.
+/// The reason for a packet drop. The values are stored in the kernel and outlive the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DropReason {
-    /// No policy of its server allows the connection.
+    /// No ingress policy of the server allows the connection.
     Ingress = 0,
-    /// No policy of its client does.
+    /// No egress policy of the client allows the connection.
     Egress = 1,
-    /// The filter knows no pod of this address.
+    /// The address belongs to no known pod.
     Closed = 2,
-    /// It came by a pod's link, and the filter does not know its source as that pod's.
+    /// The source address does not belong to the pod whose interface sent the packet.
     Source = 3,
-    /// It came from outside the cluster, to the address of a pod or a Service.
+    /// An external host sent the packet to a pod IP or cluster IP.
     Stranger = 4,
-    /// It went to a tunnel's port, from no node.
+    /// A host that is not a node sent the packet to the tunnel port.
     Tunnel = 5,
-    /// It went to a cloud's metadata service.
+    /// The destination was a cloud metadata service.
     Metadata = 6,
-    /// It went to where a node offers the copies of replicated volumes.
+    /// The destination was a node's volume replica port.
     Copies = 7,
 }
 
 impl DropReason {
-    /// In the order of their numbers.
+    /// All reasons in numeric order.
     pub const ALL: [Self; 8] = [
         Self::Ingress,
         Self::Egress,
@@ -57,7 +57,6 @@ impl DropReason {
         Self::Copies,
     ];
 
-    /// One word.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.chain().trim_start_matches("drop-")
@@ -90,38 +89,32 @@ impl DropReason {
     }
 }
 
-/// Packets that were alike.
+/// Dropped packets with the same addresses, protocol, port and reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedFlow {
-    /// Where they came from.
     pub source: IpAddr,
-    /// Where they went; to a Service, its endpoint.
+    /// The destination after Service DNAT.
     pub destination: IpAddr,
-    /// IANA's number.
+    /// The IP protocol number.
     pub protocol: u8,
-    /// The destination's; 0 in a protocol without ports.
+    /// The destination port, or 0 for a protocol without ports.
     pub port: u16,
-    /// Why.
     pub reason: DropReason,
-    /// How many.
     pub packets: u64,
-    /// Since the last of them.
+    /// The time since the last drop.
     pub ago: Duration,
 }
 
-/// What a node's filter has dropped.
+/// The packet drop statistics of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drops {
-    /// In the last ten minutes, the latest first.
+    /// Drops in the last ten minutes, newest first.
     pub recent: Vec<DroppedFlow>,
     /// Packets since the machine booted.
     pub totals: [(DropReason, u64); DropReason::ALL.len()],
 }
 
-/// What the filter of the calling thread's network namespace has dropped. Blocks, briefly.
-///
-/// # Errors
-/// The kernel does not answer.
+/// Reads the drop statistics of the calling thread's network namespace. Blocks briefly.
 pub fn drops() -> Result<Drops, DataplaneError> {
     let socket = NftSocket::open().map_err(failed("connect"))?;
     let mut drops = Drops { recent: Vec::new(), totals: DropReason::ALL.map(|reason| (reason, 0)) };
@@ -141,7 +134,7 @@ pub fn drops() -> Result<Drops, DataplaneError> {
 struct CounterElement {
     key: Vec<u8>,
     packets: u64,
-    /// Until it is forgotten.
+    /// The time until the element expires.
     left: Duration,
 }
 
@@ -180,7 +173,7 @@ fn counted(
     let request = message::dump(table.family, Kind::GetElement, |it| {
         it.string(1, table.name).string(2, set);
     });
-    let messages = socket.dump(&request).map_err(failed("read what was dropped"))?;
+    let messages = socket.dump(&request).map_err(failed("read packet drop counters"))?;
     let lists = messages.iter().filter_map(|message| attribute(message, 3));
     Ok(lists
         .flat_map(attributes)
@@ -188,7 +181,7 @@ fn counted(
         .collect())
 }
 
-/// The two sets, unless they are there, and a chain for each reason.
+/// Creates the two counter sets if missing, and a chain for each drop reason.
 pub(super) fn write(change: &mut Transaction, family: Family) {
     const TIMEOUT: u32 = 0x10;
     const DYNAMIC: u32 = 0x20;
@@ -223,7 +216,7 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
             it.rule.constant(Register(0), &reason.key());
             count(it, TOTALS, None);
         });
-        // A rule of its own: those above end where a set is full.
+        // Drop in a separate rule, because the rules above stop when a set is full.
         chain.otherwise(Verdict::Drop);
     }
 }

@@ -1,7 +1,7 @@
-//! What the filter's rules ask of a packet, in one family. Each goes on only if it is so, and uses the first registers.
+//! Builders for the nftables match expressions of NetworkPolicy rules. Each match uses the first registers and stops the rule if it fails.
 //!
-//! Source and destination are the packet's own. Client and server are those of its connection, whichever way the packet goes: the
-//! client before its address was changed, the server after. A packet without a connection has neither, and meets no such question.
+//! Source and destination refer to the packet. Client and server refer to its conntrack entry, in either direction: the client before SNAT
+//! and the server after DNAT. An untracked packet matches neither.
 
 use std::net::IpAddr;
 
@@ -49,7 +49,7 @@ pub(super) enum ConntrackState {
     Without = 0b100_0001,
 }
 
-/// Whose address.
+/// The address of a packet or connection that a rule matches on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum AddressField {
     Source,
@@ -62,7 +62,7 @@ pub(super) fn table_of(family: Family) -> TableId {
     TableId { family: family.number(), name: "podium-filter" }
 }
 
-/// The data type of a family's addresses, and their bytes.
+/// The nftables data type and byte length of an address.
 pub(super) fn address_type(family: Family) -> (u32, u32) {
     if family == Family::V4 { (data_type::IPV4, 4) } else { (data_type::IPV6, 16) }
 }
@@ -75,7 +75,7 @@ pub(super) fn after(address: IpAddr) -> Option<Vec<u8>> {
     })
 }
 
-/// A chain being filled.
+/// A builder that appends rules to a chain.
 pub(super) struct Chain<'a> {
     pub(super) change: &'a mut Transaction,
     pub(super) family: Family,
@@ -83,7 +83,7 @@ pub(super) struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    /// A rule that gives its verdict where all that it asks is so.
+    /// Appends a rule that applies `verdict` if all its conditions match.
     pub(super) fn then(&mut self, verdict: Verdict<'_>, ask: impl FnOnce(&mut Match<'_, '_>)) {
         self.rule(|it| {
             ask(it);
@@ -101,19 +101,19 @@ impl Chain<'_> {
     }
 }
 
-/// A rule being written.
+/// A builder for one rule's match expressions.
 pub(super) struct Match<'a, 'b> {
     pub(super) rule: &'a mut Expressions<'b>,
     family: Family,
 }
 
 impl Match<'_, '_> {
-    /// How many registers an address takes.
+    /// The number of registers that an address occupies.
     pub(super) fn words(&self) -> u32 {
         address_type(self.family).1 / 4
     }
 
-    /// An address into registers.
+    /// Loads an address into registers.
     pub(super) fn load(&mut self, end: AddressField, to: Register) -> &mut Self {
         let bytes = address_type(self.family).1;
         let (source, key) =
@@ -139,7 +139,8 @@ impl Match<'_, '_> {
         self.compare(true, &network)
     }
 
-    /// It is a node's own address among the pods', if it is in their range and all nodes' parts are as large as `own`.
+    /// Matches the first host address of any node's pod CIDR. Assumes that the address is in the cluster CIDR and that all pod CIDRs have
+    /// the size of `own`.
     pub(super) fn is_a_nodes(&mut self, end: AddressField, own: Cidr) -> &mut Self {
         let mut first = vec![0; octets(own.address).len()];
         let bits = u128::MAX.checked_shr(own.prefix_length.into()).unwrap_or(0);
@@ -153,24 +154,24 @@ impl Match<'_, '_> {
         self
     }
 
-    /// Does what the map says of an address.
+    /// Applies the verdict that `map` holds for the address.
     pub(super) fn by_map(&mut self, end: AddressField, map: &str) {
         self.load(end, FIRST).rule.verdict_by_map(map, FIRST);
     }
 
-    /// It came by a link whose name begins so, or does not.
+    /// Matches if the input interface's name starts with `prefix`; negated if `equal` is false.
     pub(super) fn came_by(&mut self, equal: bool, prefix: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::IIFNAME);
         self.compare(equal, prefix.as_bytes())
     }
 
-    /// It leaves by a link whose name begins so.
+    /// Matches if the output interface's name starts with `prefix`.
     pub(super) fn leaves_by(&mut self, prefix: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::OIFNAME);
         self.compare(true, prefix.as_bytes())
     }
 
-    /// The set has the link by which it came, with this address.
+    /// Matches if `set` contains the pair of input interface and address.
     pub(super) fn came_by_link_of(&mut self, end: AddressField, set: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::IIFNAME);
         self.load(end, Register(4)).rule.in_set(set, FIRST);
@@ -182,38 +183,38 @@ impl Match<'_, '_> {
         self.compare(true, &user.to_ne_bytes())
     }
 
-    /// The packet's own protocol.
+    /// Matches the packet's transport protocol.
     pub(super) fn carries(&mut self, equal: bool, protocol: u8) -> &mut Self {
         self.rule.protocol(FIRST);
         self.compare(equal, &[protocol])
     }
 
-    /// The packet's own protocol and destination port.
+    /// Matches the packet's protocol and destination port.
     pub(super) fn goes_to(&mut self, protocol: Protocol, port: u16) -> &mut Self {
         self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 2, 2);
         self.compare(true, &port.to_be_bytes())
     }
 
-    /// The packet's own protocol and source port.
+    /// Matches the packet's protocol and source port.
     pub(super) fn comes_from(&mut self, protocol: Protocol, port: u16) -> &mut Self {
         self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 0, 2);
         self.compare(true, &port.to_be_bytes())
     }
 
-    /// A solicitation of a neighbour, or an advertisement (RFC 4861).
+    /// Matches neighbour solicitations and advertisements (RFC 4861).
     pub(super) fn finds_neighbours(&mut self) -> &mut Self {
         self.carries(true, ICMPV6).rule.payload(FIRST, Header::Transport, 0, 1);
         self.between(&[135], &[136])
     }
 
-    /// The connection's protocol, and its server's port.
+    /// Matches the connection's protocol and server port.
     pub(super) fn served_at(&mut self, ports: Ports) -> &mut Self {
         self.connection(FIRST, ct::PROTOCOL, None).compare(true, &[ports.protocol.number()]);
         self.connection(FIRST, ct::PROTO_SRC, Some(REPLY));
         self.between(&ports.first.to_be_bytes(), &ports.last.to_be_bytes())
     }
 
-    /// The set has the server with the connection's protocol and port.
+    /// Matches if `set` contains the connection's server address, protocol and port.
     pub(super) fn served_by(&mut self, set: &str) -> &mut Self {
         let words = self.words();
         self.load(AddressField::Server, FIRST).connection(Register(words), ct::PROTOCOL, None);
@@ -226,7 +227,7 @@ impl Match<'_, '_> {
         self.compare(false, &[0; 4])
     }
 
-    /// It goes from the server to the client.
+    /// Matches packets in the reply direction.
     pub(super) fn answers(&mut self) -> &mut Self {
         self.connection(FIRST, ct::DIRECTION, None).compare(true, &[REPLY])
     }
@@ -235,7 +236,7 @@ impl Match<'_, '_> {
         self.connection(FIRST, ct::MARK, None).compare(true, &generation.to_ne_bytes())
     }
 
-    /// Asks nothing: marks the connection.
+    /// Sets the conntrack mark.
     pub(super) fn mark(&mut self, generation: u32) {
         self.rule.constant(FIRST, &generation.to_ne_bytes()).push("ct", |it| {
             it.number(2, ct::MARK).number(4, FIRST.number());

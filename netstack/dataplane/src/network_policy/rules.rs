@@ -1,4 +1,4 @@
-//! What the filter is told, of both families at once.
+//! The input of the NetworkPolicy filter, for both IP families.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,95 +9,88 @@ use podium_link::Cidr;
 use crate::Protocol;
 use crate::overlay::OverlayMode;
 
-/// What seldom changes. When it does, the tables are written anew.
+/// Network settings that rarely change. A change rewrites the filter's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkRanges {
-    /// The node's parts of the pod addresses. The gateway sends from the address that a part begins with; the next is the node's.
+    /// The node's pod CIDRs. The gateway sends from the network address, and the next address is the node's.
     pub node_pods: Vec<Cidr>,
-    /// All pod addresses of the cluster.
+    /// The cluster CIDRs.
     pub cluster_pods: Vec<Cidr>,
-    /// All ranges of service addresses.
+    /// The Service CIDRs.
     pub services: Vec<Cidr>,
     /// The cluster's DNS address.
     pub dns: IpAddr,
-    /// How packets of other nodes come.
     pub overlay: OverlayMode,
-    /// The gateway's user id. What it sends is judged like another node's; all else that the node sends passes.
+    /// The gateway's UID. Its traffic is subject to ingress policies; all other traffic from the node is allowed.
     pub gateway_user: u32,
 }
 
-/// Who may reach whom.
+/// The compiled NetworkPolicy rules of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// The addresses of all machines of the cluster, this one's too.
+    /// The addresses of all machines in the cluster, including this one.
     pub nodes: Arc<BTreeSet<IpAddr>>,
-    /// This node's pods. A link that is not named here is closed in both directions.
+    /// This node's pods. Traffic of an unlisted pod interface is denied in both directions.
     pub pods: BTreeMap<IpAddr, PodRules>,
-    /// Who is in the groups that the pods' rules name, in parts that share no address. A part that is the same `Arc` as the last time
-    /// is not looked into.
+    /// The members of the referenced pod groups, in partitions with disjoint addresses. A partition whose `Arc` is unchanged is not
+    /// compared.
     pub members: BTreeMap<Arc<str>, Arc<BTreeSet<Member>>>,
 }
 
-/// What holds for one address of a pod.
+/// The rules for one pod address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRules {
-    /// The only link that may send from it.
+    /// The only interface that may use this source address.
     pub link: String,
-    /// Who may open connections to it; without a list, anybody.
+    /// The allowed incoming connections; `None` allows all.
     pub ingress: Option<AllowList>,
-    /// To whom it may; without a list, to anybody.
+    /// The allowed outgoing connections; `None` allows all.
     pub egress: Option<AllowList>,
-    /// Whether the clouds' metadata services are among those.
+    /// Allows egress to cloud metadata services.
     pub metadata: bool,
 }
 
-/// A connection passes if one of them allows it.
+/// A list of rules that allows a connection if any rule matches.
 pub type AllowList = Arc<BTreeSet<AllowRule>>;
 
-/// Some connections.
+/// A class of allowed connections.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AllowRule {
-    /// With these at the other end, to these ports of the server; without ports, of any protocol.
+    /// Connections with these peers to these server ports. `None` allows any protocol and port.
     Peers(Peers, Option<Ports>),
-    /// To the members of a group, each at the port that it is a member with.
+    /// Connections to the members of a group, each on its own port.
     Listeners(Group),
-    /// To the cluster's DNS address.
+    /// Queries to the cluster DNS address.
     Names(Protocol),
 }
 
-/// Who is at the other end.
+/// The remote addresses that a rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peers {
-    /// Whoever it is.
     Anybody,
     /// A member of a group.
     Group(Group),
-    /// An address from a first to a last. The ranges are in order, and no two touch.
+    /// Inclusive address ranges, sorted and neither overlapping nor adjacent.
     Ranges(Arc<[(IpAddr, IpAddr)]>),
 }
 
-/// A range of ports.
+/// An inclusive port range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ports {
-    /// Their protocol.
     pub protocol: Protocol,
-    /// The first.
     pub first: u16,
-    /// The last.
     pub last: u16,
 }
 
-/// A set of pods, by a number of the caller's choice.
+/// The caller-assigned ID of a set of pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Group(pub u64);
 
-/// One address in one group that a rule names.
+/// A pod address in a group that a rule references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
-    /// The group.
     pub group: Group,
-    /// The address.
     pub address: IpAddr,
-    /// In a group of [`AllowRule::Listeners`], and only there.
+    /// Set only for groups used by [`AllowRule::Listeners`].
     pub port: Option<(Protocol, u16)>,
 }

@@ -1,4 +1,4 @@
-//! One family's table: what the kernel has of it, and the transaction that makes it what it should be.
+//! Reconciliation of the NetworkPolicy nftables table of one IP family.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -15,15 +15,15 @@ use crate::nft::transaction::Transaction;
 pub(super) struct Table {
     family: Family,
     names: NameHasher,
-    /// The mark of connections that were judged by the present rules; never 0, which is that of a new one.
+    /// The conntrack mark of connections that the current rules allowed. Never 0, which marks a new connection.
     generation: u32,
-    /// What the kernel has, if this process has written it.
+    /// The kernel's current state, if this process wrote it.
     written: Option<(NetworkRanges, Contents)>,
 }
 
 impl Table {
     pub(super) fn new(family: Family) -> Self {
-        // By chance: connections may have the marks of any earlier process.
+        // Start at a random generation, because connections may carry marks from any previous process.
         let generation = RandomState::new().hash_one(0) as u32;
         Self { family, names: NameHasher::default(), generation, written: None }
     }
@@ -55,8 +55,7 @@ impl Table {
         Ok(())
     }
 
-    /// Takes out all that the table has but its counts and its chains at hooks: a packet could slip between one that goes and one that
-    /// comes.
+    /// Removes everything except the counters and base chains. A packet could bypass a base chain that is deleted and recreated.
     fn clear(&self, socket: &NftSocket, change: &mut Transaction) -> Result<(), NftError> {
         let table = table_of(self.family);
         let all = |kind| {

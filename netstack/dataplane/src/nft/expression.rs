@@ -1,7 +1,7 @@
-//! The expressions of our rules. A rule is a list of them; each reads and writes registers.
+//! Encoding of nftables rule expressions, which read and write registers.
 //!
-//! Registers are named as in the kernel's 32-bit scheme: [`Register(0)`](Register) is `NFT_REG32_00`. A value longer than
-//! four bytes takes the registers that follow.
+//! Registers use the kernel's 32-bit numbering: [`Register(0)`](Register) is `NFT_REG32_00`. A value longer than four bytes continues in
+//! the following registers.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl Register {
     }
 }
 
-/// Where a packet's bytes are counted from.
+/// The header from which a payload offset is counted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Header {
     /// The IP header.
@@ -27,23 +27,21 @@ pub(crate) enum Header {
     Transport = 2,
 }
 
-/// What a rule does with a packet.
+/// An nftables verdict.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Verdict<'a> {
-    /// On to the next hook.
     Accept,
-    /// It ends here, without a word.
     Drop,
-    /// Back to the chain that jumped here.
+    /// Returns to the calling chain.
     Return,
-    /// Through that chain, and then on.
+    /// Evaluates another chain, then continues in this one.
     Jump(&'a str),
-    /// Through that chain, in place of the rest of this one.
+    /// Continues in another chain without returning.
     Goto(&'a str),
 }
 
 impl Verdict<'_> {
-    /// As the data of a rule or of an element.
+    /// Encodes the verdict as the data of a rule or map element.
     pub(crate) fn write(self, data: &mut Attributes) {
         let (code, chain): (i32, _) = match self {
             Self::Accept => (1, None),
@@ -61,14 +59,14 @@ impl Verdict<'_> {
     }
 }
 
-/// A rule's expressions, being written.
+/// A builder for a rule's expression list.
 #[derive(Debug)]
 pub(crate) struct Expressions<'a>(pub(crate) &'a mut Attributes);
 
 const LIST_ELEMENT: u16 = 1;
 
 impl Expressions<'_> {
-    /// Any expression, by the kernel's name for it.
+    /// Appends an expression by its kernel name.
     pub(crate) fn push(&mut self, name: &str, fill: impl FnOnce(&mut Attributes)) -> &mut Self {
         self.0.nest(LIST_ELEMENT, |it| {
             it.string(1, name).nest(2, fill);
@@ -76,7 +74,7 @@ impl Expressions<'_> {
         self
     }
 
-    /// Packet bytes into a register.
+    /// Loads packet bytes into a register.
     pub(crate) fn payload(
         &mut self,
         to: Register,
@@ -89,31 +87,31 @@ impl Expressions<'_> {
         })
     }
 
-    /// The transport protocol's number into a register.
+    /// Loads the transport protocol number into a register.
     pub(crate) fn protocol(&mut self, to: Register) -> &mut Self {
         const META_L4PROTO: u32 = 16;
         self.meta(to, META_L4PROTO)
     }
 
-    /// What the kernel knows about the packet (`nft_meta_keys`) into a register.
+    /// Loads packet metadata (`nft_meta_keys`) into a register.
     pub(crate) fn meta(&mut self, to: Register, key: u32) -> &mut Self {
         self.push("meta", |it| {
             it.number(1, to.number()).number(2, key);
         })
     }
 
-    /// Goes on only if the connection's destination was rewritten. Uses the register.
+    /// Matches connections that underwent DNAT. Overwrites the register.
     pub(crate) fn redirected(&mut self, register: Register) -> &mut Self {
         const CT_STATUS: u32 = 2;
         const DESTINATION_NAT: u32 = 1 << 5;
         self.push("ct", |it| {
             it.number(1, register.number()).number(2, CT_STATUS);
         });
-        // The kernel's own word, in host order.
+        // The conntrack status is in host byte order.
         self.mask(register, &DESTINATION_NAT.to_ne_bytes()).compare(register, false, &[0; 4])
     }
 
-    /// Goes on only if the register's first bytes are (or are not) `value`.
+    /// Matches if the register starts with `value`; negated if `equal` is false.
     pub(crate) fn compare(&mut self, register: Register, equal: bool, value: &[u8]) -> &mut Self {
         self.push("cmp", |it| {
             it.number(1, register.number()).number(2, u32::from(!equal)).nest(3, |it| {
@@ -136,14 +134,14 @@ impl Expressions<'_> {
         })
     }
 
-    /// Goes on only if the set holds what is in the registers.
+    /// Matches if the set contains the key.
     pub(crate) fn in_set(&mut self, set: &str, key: Register) -> &mut Self {
         self.push("lookup", |it| {
             it.string(1, set).number(2, key.number());
         })
     }
 
-    /// Goes on only if the set does not hold what is in the registers.
+    /// Matches if the set does not contain the key.
     pub(crate) fn not_in_set(&mut self, set: &str, key: Register) -> &mut Self {
         const INVERTED: u32 = 1;
         self.push("lookup", |it| {
@@ -151,7 +149,7 @@ impl Expressions<'_> {
         })
     }
 
-    /// Does what the map says of what is in the registers; goes on if it says nothing.
+    /// Applies the map's verdict for the key, if it has one.
     pub(crate) fn verdict_by_map(&mut self, map: &str, key: Register) -> &mut Self {
         const REGISTER_VERDICT: u32 = 0;
         self.push("lookup", |it| {
@@ -159,15 +157,14 @@ impl Expressions<'_> {
         })
     }
 
-    /// The map's value for what is in the registers; ends the rule if it has none.
+    /// Loads the map's value for the key. Stops the rule if there is none.
     pub(crate) fn value_by_map(&mut self, map: &str, key: Register, to: Register) -> &mut Self {
         self.push("lookup", |it| {
             it.string(1, map).number(2, key.number()).number(3, to.number());
         })
     }
 
-    /// Puts a key and its value into a map for a time; a key that is there keeps its value and gets the time anew. Ends the rule if
-    /// the map is full.
+    /// Inserts a map entry with a timeout. An existing key keeps its value and has its timeout reset. Stops the rule if the map is full.
     pub(crate) fn remember(
         &mut self,
         map: &str,
@@ -182,7 +179,7 @@ impl Expressions<'_> {
         })
     }
 
-    /// Takes a key out of a map that [`Self::remember`] fills. The kernel wants to be told a value, and does not look at it.
+    /// Deletes an entry added by [`Self::remember`]. The kernel requires a value but ignores it.
     pub(crate) fn forget(&mut self, map: &str, (key, value): (Register, Register)) -> &mut Self {
         const DELETE: u32 = 2;
         self.push("dynset", |it| {
@@ -220,12 +217,12 @@ impl Expressions<'_> {
         })
     }
 
-    /// Rewrites the source to the address of the link by which the packet leaves.
+    /// Rewrites the source to the output interface's address.
     pub(crate) fn masquerade(&mut self) -> &mut Self {
         self.push("masq", |_| {})
     }
 
-    /// A constant into a register.
+    /// Loads a constant into a register.
     pub(crate) fn constant(&mut self, to: Register, value: &[u8]) -> &mut Self {
         self.push("immediate", |it| {
             it.number(1, to.number()).nest(2, |it| {
@@ -234,12 +231,12 @@ impl Expressions<'_> {
         })
     }
 
-    /// Makes no conntrack entry for the packet.
+    /// Exempts the packet from conntrack.
     pub(crate) fn no_track(&mut self) -> &mut Self {
         self.push("notrack", |_| {})
     }
 
-    /// Answers "port unreachable" in the ICMP of the table's family, which a client sees as a refused connection.
+    /// Rejects with ICMP "port unreachable", which a client sees as a refused connection.
     pub(crate) fn refuse(&mut self, family: u8) -> &mut Self {
         const ICMP_UNREACHABLE: u32 = 0;
         let code = if family == FAMILY_IPV6 { 4 } else { 3 };
@@ -248,7 +245,7 @@ impl Expressions<'_> {
         })
     }
 
-    /// Ends the TCP connection that the packet belongs to, as its other end would that does not know it.
+    /// Rejects with a TCP reset.
     pub(crate) fn reset(&mut self) -> &mut Self {
         const TCP_RESET: u32 = 1;
         self.push("reject", |it| {
@@ -256,7 +253,6 @@ impl Expressions<'_> {
         })
     }
 
-    /// Says where the packet goes on.
     pub(crate) fn verdict(&mut self, verdict: Verdict<'_>) -> &mut Self {
         self.push("immediate", |it| {
             it.number(1, 0).nest(2, |it| verdict.write(it));

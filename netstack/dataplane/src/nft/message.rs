@@ -1,4 +1,4 @@
-//! Netlink's bytes: headers, attributes, and the messages of nf_tables.
+//! Netlink encoding of nf_tables headers, attributes and messages.
 
 /// `NFNL_SUBSYS_NFTABLES`.
 const SUBSYSTEM: u16 = 10;
@@ -9,7 +9,7 @@ pub(crate) const ACK: u16 = 0x04;
 pub(crate) const DUMP: u16 = 0x300;
 const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
-/// Marks an attribute that holds attributes.
+/// `NLA_F_NESTED`.
 const NESTED: u16 = 0x8000;
 /// `NFPROTO_IPV4`.
 pub(crate) const FAMILY_IPV4: u8 = 2;
@@ -34,13 +34,13 @@ pub(crate) enum Kind {
     DeleteElement = 14,
 }
 
-/// Attributes being written; a nest is written in place.
+/// A builder for netlink attributes. Nested attributes are written in place.
 #[derive(Debug, Default)]
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
     pub(crate) fn bytes(&mut self, kind: u16, value: &[u8]) -> &mut Self {
-        // A single attribute never comes near 64 KiB here: the largest is a list of elements, and those come in parts.
+        // No attribute approaches 64 KiB: the largest are element lists, which are split.
         let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
@@ -49,12 +49,12 @@ impl Attributes {
         self
     }
 
-    /// A NUL-terminated string, as the kernel's `nla_strscpy` wants.
+    /// Appends a NUL-terminated string, as `nla_strscpy` expects.
     pub(crate) fn string(&mut self, kind: u16, value: &str) -> &mut Self {
         self.bytes(kind, &[value.as_bytes(), &[0]].concat())
     }
 
-    /// nf_tables' numbers are in network order.
+    /// Appends a number in network byte order, as nf_tables expects.
     pub(crate) fn number(&mut self, kind: u16, value: u32) -> &mut Self {
         self.bytes(kind, &value.to_be_bytes())
     }
@@ -65,19 +65,19 @@ impl Attributes {
         self.nested(kind, &inner.0)
     }
 
-    /// A nest whose attributes are bytes already.
+    /// Appends already encoded attributes as a nested attribute.
     pub(crate) fn nested(&mut self, kind: u16, attributes: &[u8]) -> &mut Self {
         self.bytes(kind | NESTED, attributes)
     }
 }
 
-/// One transaction being written.
+/// A builder for the messages of one nf_tables transaction.
 #[derive(Debug)]
 pub(crate) struct Batch {
     bytes: Vec<u8>,
     sequence: u32,
     last: Option<usize>,
-    /// Of the tables that it is about.
+    /// The protocol family of the affected tables.
     family: u8,
 }
 
@@ -88,7 +88,7 @@ impl Batch {
         batch
     }
 
-    /// Adds something, or changes nothing if it is there.
+    /// Creates an object unless it exists.
     pub(crate) fn create(&mut self, kind: Kind, fill: impl FnOnce(&mut Attributes)) {
         self.message(kind, CREATE, fill);
     }
@@ -98,7 +98,7 @@ impl Batch {
         self.message(kind, CREATE | APPEND, fill);
     }
 
-    /// Removes something that is there.
+    /// Deletes an object, which must exist.
     pub(crate) fn delete(&mut self, kind: Kind, fill: impl FnOnce(&mut Attributes)) {
         self.message(kind, 0, fill);
     }
@@ -107,8 +107,7 @@ impl Batch {
         self.last.is_none()
     }
 
-    /// The whole transaction, and the sequence number of its last message, the only one that is acknowledged when all is
-    /// well.
+    /// Returns the encoded batch and the sequence number of its last message, the only one acknowledged on success.
     pub(crate) fn finish(mut self) -> (Vec<u8>, u32) {
         let answered = self.sequence;
         if let Some(flags) = self.last.and_then(|at| self.bytes.get_mut(at + 6..at + 8)) {
@@ -131,12 +130,12 @@ impl Batch {
     }
 }
 
-/// A request for everything of a kind.
+/// Builds a dump request for all objects of a kind.
 pub(crate) fn dump(family: u8, kind: Kind, fill: impl FnOnce(&mut Attributes)) -> Vec<u8> {
     request(family, (SUBSYSTEM << 8) | kind as u16, DUMP, fill)
 }
 
-/// A message that is no part of a transaction; its kind has a subsystem of netfilter in front.
+/// Builds a request outside a transaction. The high byte of `kind` is the netfilter subsystem.
 pub(crate) fn request(
     family: u8,
     kind: u16,
@@ -170,16 +169,15 @@ fn write(
     bytes.extend_from_slice(attributes);
 }
 
-/// A received message's parts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReceivedMessage<'a> {
     pub(crate) kind: u16,
     pub(crate) sequence: u32,
-    /// What follows the nlmsghdr.
+    /// The bytes after the nlmsghdr.
     pub(crate) payload: &'a [u8],
 }
 
-/// The messages of one datagram; what is malformed ends it.
+/// Iterates over the messages of a datagram, stopping at the first malformed one.
 pub(crate) fn received(mut bytes: &[u8]) -> impl Iterator<Item = ReceivedMessage<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(u32::from_ne_bytes(*bytes.first_chunk()?)).ok()?;
@@ -214,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn batch_round_trips() {
         let mut batch = Batch::new(FAMILY_IPV4);
         batch.create(Kind::NewTable, |it| {
             it.string(1, "podium").nest(2, |it| {
@@ -233,7 +231,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(0u8.., 0..100)) {
+        fn parser_never_panics(bytes in proptest::collection::vec(0u8.., 0..100)) {
             for message in received(&bytes) {
                 let _ = attributes(message.payload).count();
             }

@@ -1,4 +1,4 @@
-//! Sending a transaction and reading what the kernel holds.
+//! The nf_tables netlink socket: commits transactions and dumps kernel state.
 
 use std::io;
 
@@ -8,15 +8,15 @@ use super::message::{Batch, received};
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// The kernel answers with at most this much at a time.
+/// The maximum size of one reply datagram.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
-/// Why the kernel did not take a transaction.
+/// A failed nf_tables request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NftError {
-    #[error("talk to nf_tables")]
+    #[error("communicate with nf_tables")]
     Io(#[source] io::Error),
-    #[error("nf_tables refuses message {message} of a transaction")]
+    #[error("nf_tables rejected message {message} of a transaction")]
     Refused {
         message: u32,
         #[source]
@@ -32,19 +32,19 @@ impl NftSocket {
     pub(crate) fn open() -> Result<Self, NftError> {
         let mut socket = Socket::new(NETLINK_NETFILTER).map_err(NftError::Io)?;
         socket.bind_auto().map_err(NftError::Io)?;
-        // A transaction is one datagram; thousands of services need more than the default buffer. Without the privilege the
-        // default has to do, and a too large transaction says so by itself.
+        // A transaction is one datagram, and thousands of Services exceed the default buffer. Without the privilege to enlarge it, an
+        // oversized transaction fails when it is sent.
         let _ = nix::sys::socket::setsockopt(
             &socket,
             nix::sys::socket::sockopt::SndBufForce,
             &(128 << 20),
         );
-        // A refusal would else bring the whole message back, and many of them would not fit.
+        // Errors would otherwise echo the whole request, and many of them would overflow the buffer.
         socket.set_cap_ack(true).map_err(NftError::Io)?;
         Ok(Self(socket))
     }
 
-    /// Applies a transaction, whole or not at all.
+    /// Applies a transaction atomically.
     pub(crate) fn commit(&self, batch: Batch) -> Result<(), NftError> {
         if batch.is_empty() {
             return Ok(());
@@ -60,7 +60,7 @@ impl NftSocket {
                     let source = io::Error::from_raw_os_error(-code);
                     first_refusal = Some(NftError::Refused { message: message.sequence, source });
                 }
-                // 1 is the transaction as a whole; after that, nothing more need come.
+                // Sequence 1 is the batch itself. No further reply need follow its error.
                 if message.sequence == last || (message.sequence == 1 && code != 0) {
                     return first_refusal.map_or(Ok(()), Err);
                 }
@@ -68,7 +68,7 @@ impl NftSocket {
         }
     }
 
-    /// The payloads (after the nfgenmsg) of all messages of a dump. A thing that is not there is an empty dump.
+    /// Returns the payloads (after the nfgenmsg) of a dump. A missing object yields an empty dump.
     pub(crate) fn dump(&self, request: &[u8]) -> Result<Vec<Vec<u8>>, NftError> {
         self.send(request)?;
         let mut all = Vec::new();
@@ -93,7 +93,7 @@ impl NftSocket {
         }
     }
 
-    /// Asks for one thing outside a transaction, with [`ACK`](super::message::ACK).
+    /// Sends one request outside a transaction. It must set [`ACK`](super::message::ACK).
     pub(crate) fn ask(&self, request: &[u8]) -> Result<(), NftError> {
         self.send(request)?;
         loop {
@@ -107,8 +107,8 @@ impl NftSocket {
         }
     }
 
-    /// First throws away what is left of the last answer, which would pass for the next: a refusal may come in more parts than were
-    /// read, or than had room.
+    /// Sends a request after discarding leftover replies. A failed request may produce more errors than were read or fit in the buffer, and
+    /// they would be mistaken for the next reply.
     fn send(&self, request: &[u8]) -> Result<(), NftError> {
         let at_once = nix::sys::socket::MsgFlags::MSG_DONTWAIT.bits();
         while self.0.recv(&mut Vec::<u8>::new(), at_once).is_ok() {}

@@ -1,4 +1,4 @@
-//! What can be done to one table in one transaction: its chains, rules, sets and their elements.
+//! Transactional changes to the chains, rules, sets and elements of one nftables table.
 
 use super::expression::{Expressions, Verdict};
 use super::message::{self, Attributes, Batch, Kind, attribute, attributes};
@@ -7,7 +7,7 @@ use super::socket::{NftError, NftSocket};
 /// An attribute holds 64 KiB, and an element with the longest key and value takes less than 200 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 256;
 
-/// nft's data types, by which `nft list` knows how to print a set; the kernel looks at none but the verdict.
+/// The data types that `nft list` uses to print a set. The kernel ignores all but the verdict type.
 pub(crate) mod data_type {
     pub(crate) const INTEGER: u32 = 4;
     pub(crate) const IPV4: u32 = 7;
@@ -17,7 +17,7 @@ pub(crate) mod data_type {
     pub(crate) const MARK: u32 = 19;
     pub(crate) const VERDICT: u32 = 0xffff_ff00;
 
-    /// Of parts that follow each other: six bits a part. More than five have no name.
+    /// The type of a concatenation: six bits per component. More than five components fall back to an integer.
     pub(crate) fn joined(parts: &[u32]) -> u32 {
         if parts.len() > 5 { INTEGER } else { parts.iter().fold(0, |all, part| (all << 6) | part) }
     }
@@ -33,25 +33,24 @@ pub(crate) enum Hook {
     Postrouting = 4,
 }
 
-/// Which table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableId {
     pub(crate) family: u8,
     pub(crate) name: &'static str,
 }
 
-/// What a set holds.
+/// The key type, value type and flags of a set or map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SetType {
-    /// The data type of keys, and their bytes.
+    /// The key's data type and byte length.
     pub(crate) key: (u32, u32),
-    /// The same of a map's values; verdicts have no bytes.
+    /// The data type and byte length of a map's values. Verdicts have length 0.
     pub(crate) value: Option<(u32, u32)>,
-    /// `nft_set_flags` beside the one that says that it is a map.
+    /// `nft_set_flags`, excluding the map flag.
     pub(crate) flags: u32,
 }
 
-/// What an element has beside its key.
+/// The value of a set or map element.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
     None,
@@ -59,7 +58,7 @@ pub(crate) enum Value<'a> {
     Verdict(Verdict<'a>),
 }
 
-/// One element of a set or map, as the kernel tells it.
+/// A set or map element read from the kernel.
 #[derive(Debug)]
 pub(crate) struct Element {
     pub(crate) key: Vec<u8>,
@@ -76,7 +75,7 @@ impl Element {
 }
 
 impl TableId {
-    /// What the kernel has in a set; nothing, if there is no such set.
+    /// Reads the elements of a set. A missing set yields none.
     pub(crate) fn elements(self, socket: &NftSocket, set: &str) -> Result<Vec<Element>, NftError> {
         let request = message::dump(self.family, Kind::GetElement, |it| {
             it.string(1, self.name).string(2, set);
@@ -87,7 +86,7 @@ impl TableId {
     }
 }
 
-/// A transaction being written. What it makes may be there already; what it deletes must be.
+/// A transaction builder. Creation is idempotent, but a deleted object must exist.
 #[derive(Debug)]
 pub(crate) struct Transaction {
     pub(crate) batch: Batch,
@@ -115,7 +114,7 @@ impl Transaction {
         });
     }
 
-    /// A chain at a hook, without rules, that lets pass what they do not decide.
+    /// Creates an empty base chain with the policy accept.
     pub(crate) fn base_chain(&mut self, name: &str, kind: &str, hook: Hook, priority: i32) {
         const NF_ACCEPT: u32 = 1;
         self.batch.create(Kind::NewChain, |it| {
@@ -133,7 +132,7 @@ impl Transaction {
         });
     }
 
-    /// With its rules. Nothing may lead there any more.
+    /// Deletes a chain and its rules. Nothing may still jump to it.
     pub(crate) fn delete_chain(&mut self, name: &str) {
         self.empty_chain(name);
         self.batch.delete(Kind::DeleteChain, |it| {
@@ -141,7 +140,7 @@ impl Transaction {
         });
     }
 
-    /// At the chain's end.
+    /// Appends a rule to a chain.
     pub(crate) fn rule(&mut self, chain: &str, fill: impl FnOnce(&mut Expressions<'_>)) {
         self.batch.append(Kind::NewRule, |it| {
             it.string(1, self.table).string(2, chain).nest(4, |it| fill(&mut Expressions(it)));
@@ -160,7 +159,7 @@ impl Transaction {
                     it.number(7, data_bytes);
                 }
             }
-            // The kernel wants a number that is unique in the transaction, to name a set that has no name yet; ours have.
+            // The kernel requires a set ID, but needs it to be unique only for anonymous sets.
             it.number(10, 1);
         });
     }

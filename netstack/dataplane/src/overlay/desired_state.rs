@@ -1,4 +1,4 @@
-//! What the kernel should hold so that the pods of other nodes are reached. Pure.
+//! Pure computation of the overlay's desired tunnels, neighbours and routes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,25 +9,25 @@ use podium_link::netlink::Route;
 use super::plan::{Tables, Tunnel};
 use super::{OverlayError, OverlayMode, OverlayPeer, first};
 
-/// NATs forget a silent flow of UDP after 30 seconds or more; one packet may be lost on the way.
+/// NAT mappings for UDP last at least 30 seconds. This interval tolerates one lost keepalive.
 const KEEPALIVE_SECONDS: u16 = 14;
 
-/// This node's end of all ways.
+/// This node's end of the overlay.
 pub(super) struct LocalEndpoint<'a> {
     pub(super) mode: &'a OverlayMode,
-    /// The overlay's own link, or else the uplink.
+    /// The index of the overlay interface, or of the uplink for direct routes.
     pub(super) link: u32,
     /// The machine's address.
     pub(super) own: IpAddr,
-    /// The node's own address among the pods'.
+    /// The node's own address in its pod CIDR.
     pub(super) node: Ipv4Addr,
-    /// All pod addresses in IPv6.
+    /// The IPv6 cluster CIDR.
     pub(super) ipv6: Option<Cidr>,
     pub(super) behind_nat: bool,
 }
 
 impl LocalEndpoint<'_> {
-    /// The tables; parts to which there can be no way are named in `refused`.
+    /// Computes the desired tables. Unroutable pod CIDRs are reported in `refused`.
     pub(super) fn want(
         &self,
         peers: &BTreeMap<String, OverlayPeer>,
@@ -62,7 +62,7 @@ impl LocalEndpoint<'_> {
         }
     }
 
-    /// The route to one part of the peer whose own pod address is `node`; what its gateway needs is added to `want`.
+    /// Builds the route to one pod CIDR of the peer whose pod address is `node`, and adds the entries for its gateway to `want`.
     fn route(
         &self,
         peer: &OverlayPeer,
@@ -92,7 +92,7 @@ impl LocalEndpoint<'_> {
             link: self.link,
             preferred_source: source(self.node, self.ipv6, pods),
             metric: 0,
-            // The far end of a VXLAN link has no address of IPv4 that shares a network with ours.
+            // The VXLAN peer's IPv4 address is not in any local subnet.
             onlink: *self.mode == OverlayMode::Vxlan && is_ipv4,
         })
     }
@@ -106,13 +106,13 @@ pub(super) fn source(node: Ipv4Addr, ipv6: Option<Cidr>, destination: Cidr) -> O
     Some(ipv6?.twin(Cidr::v4(node, 32))?.address)
 }
 
-/// A name in IPv6 for the far end of a VXLAN link. No link has it: it only stands for a hardware address.
+/// A synthetic IPv6 next hop for a VXLAN peer. It is assigned to no interface and only maps to a MAC address.
 fn link_local(node: Ipv4Addr) -> IpAddr {
     Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(node.to_bits())).into()
 }
 
-/// The hardware address of a node's VXLAN link, which all others can compute: locally administered (IEEE 802, bit 1 of the first
-/// byte), then the family that carries the link, and the node's own pod address.
+/// Derives the MAC address of a node's VXLAN interface from the locally administered bit (IEEE 802), the underlay's IP family and the
+/// node's pod address.
 pub(super) fn hardware_address(node: Ipv4Addr, underlay: IpAddr) -> [u8; 6] {
     let [a, b, c, d] = node.octets();
     [0x02, if underlay.is_ipv4() { 0x50 } else { 0x56 }, a, b, c, d]
@@ -127,7 +127,7 @@ mod tests {
         text.parse().expect(text)
     }
 
-    /// Of a node with both families, whose one peer has IPv4 alone.
+    /// The desired state of a dual-stack node with one IPv4-only peer.
     fn want(mode: &OverlayMode, behind_nat: bool) -> (Tables, Vec<String>) {
         let (own, node) = (IpAddr::from([10, 77, 0, 1]), Ipv4Addr::new(10, 244, 0, 1));
         let place =
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn one_tunnel_carries_both_families_and_is_kept_open_from_behind_nat() {
+    fn tunnel_is_dual_stack_and_sends_keepalives_behind_nat() {
         let mode = OverlayMode::WireGuard(PrivateKey::new([1; 32]));
         for (behind_nat, seconds) in [(false, 0), (true, KEEPALIVE_SECONDS)] {
             let (mut tables, refused) = want(&mode, behind_nat);
@@ -158,9 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn without_a_tunnel_a_family_needs_machines_that_have_it() {
+    fn direct_routes_need_a_peer_address_of_the_same_family() {
         let (tables, refused) = want(&OverlayMode::Routes, false);
         assert_eq!(tables.routes.into_keys().collect::<Vec<_>>(), [cidr("10.244.1.0/24")]);
-        assert_eq!(refused, ["node n2 has no address by which fd00::af4:100/120 could be reached"]);
+        assert_eq!(
+            refused,
+            ["cannot route fd00::af4:100/120: node n2 has no address of the required IP family"]
+        );
     }
 }

@@ -1,7 +1,5 @@
-//! Keys of Curve25519 (RFC 7748), by which WireGuard's peers know each other.
-//!
-//! Written in base64, as WireGuard's own tools write them. What uses the keys is in the kernel: here a public key is
-//! computed once, from a private one.
+//! WireGuard's Curve25519 keys (RFC 7748), encoded in base64 as by `wg`. This module only derives public keys; the kernel does all other
+//! cryptography.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +15,7 @@ const KEY_BYTES: usize = 32;
 pub struct PrivateKey([u8; KEY_BYTES]);
 
 impl PrivateKey {
-    /// The key that 32 random bytes give: some of their bits are fixed (RFC 7748, section 5).
+    /// Clamps 32 random bytes to a private key (RFC 7748, section 5).
     #[must_use]
     pub fn new(mut random: [u8; KEY_BYTES]) -> Self {
         random[0] &= 0b1111_1000;
@@ -26,13 +24,12 @@ impl PrivateKey {
         Self(random)
     }
 
-    /// The key that others may know.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         PublicKey(x25519_dalek::x25519(self.0, x25519_dalek::X25519_BASEPOINT_BYTES))
     }
 
-    /// The secret in base64, for a file that nobody else reads.
+    /// The secret in base64. Store it only in a private file.
     #[must_use]
     pub fn to_text(&self) -> String {
         STANDARD.encode(self.0)
@@ -57,7 +54,6 @@ impl fmt::Debug for PrivateKey {
     }
 }
 
-/// A public key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey([u8; KEY_BYTES]);
 
@@ -91,9 +87,9 @@ impl FromStr for PublicKey {
     }
 }
 
-/// A text that is no key. It does not repeat the text, which may be a secret.
+/// An invalid key. The message omits the input, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not the base64 form of a key of 32 bytes")]
+#[error("invalid WireGuard key: expected 32 bytes in base64")]
 pub struct KeyError;
 
 fn decode(text: &str) -> Result<[u8; KEY_BYTES], KeyError> {
@@ -106,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_public_key_is_that_of_the_specification() {
+    fn public_key_matches_rfc_7748_vector() {
         // RFC 7748, section 5.2: the first iteration multiplies the base point by the scalar 9.
         let mut nine = [0; 32];
         nine[0] = 9;
@@ -120,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_survive_their_text_form() {
+    fn keys_round_trip_through_base64() {
         let key = PrivateKey::new([7; 32]);
         assert_eq!(key.to_text().parse::<PrivateKey>(), Ok(key.clone()));
         assert_eq!(key.public().to_string().parse::<PublicKey>(), Ok(key.public()));

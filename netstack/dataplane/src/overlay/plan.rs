@@ -1,8 +1,7 @@
-//! What must be told to the kernel so that it holds what it should. Pure.
+//! Pure diff between the overlay's desired and actual kernel state.
 //!
-//! The order keeps packets flowing: ways are made from the far end to the near one (a tunnel before the route into it) and
-//! unmade the other way round. Parts of the pod addresses that move from one tunnel to another never stand in none: the
-//! kernel moves them when the other tunnel is told of them.
+//! Steps are ordered to avoid packet loss: a tunnel is created before the route into it and removed after it. A pod CIDR that moves between
+//! WireGuard peers is never unassigned, because the kernel moves it when it is added to the new peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +11,7 @@ use podium_link::netlink::{Neighbour, NeighbourTable, Route};
 
 use super::key::PublicKey;
 
-/// What the kernel holds, or should hold, of one overlay. Tables that the mode does not use are empty.
+/// The desired or actual kernel state of an overlay. Tables that the mode does not use are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tables {
     pub(super) tunnels: BTreeMap<PublicKey, Tunnel>,
@@ -24,18 +23,17 @@ pub(super) struct Tables {
 /// A WireGuard peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tunnel {
-    /// Where its packets are sent.
     pub(super) endpoint: Option<SocketAddr>,
-    /// What may come from it, and is sent to it.
+    /// The peer's allowed IPs.
     pub(super) allowed: BTreeSet<Cidr>,
-    /// After so long without a packet it is sent an empty one; 0: never.
+    /// The persistent keepalive interval; 0 disables it.
     pub(super) keepalive_seconds: u16,
 }
 
-/// One thing to tell the kernel.
+/// One change to the overlay's kernel state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Makes a tunnel or changes one. Without `replace`, `allowed` is added to what it has.
+    /// Creates or updates a WireGuard peer. Without `replace`, `allowed` is added to its allowed IPs.
     SetTunnel {
         key: PublicKey,
         endpoint: Option<SocketAddr>,
@@ -50,7 +48,7 @@ pub(super) enum Step {
     Unroute(Route),
 }
 
-/// What turns `have` into `want`.
+/// Returns the steps that turn `have` into `want`.
 pub(super) fn plan(want: &Tables, have: &Tables) -> Vec<Step> {
     let mut steps = Vec::new();
     steps.extend(
@@ -87,7 +85,7 @@ pub(super) fn plan(want: &Tables, have: &Tables) -> Vec<Step> {
     steps
 }
 
-/// Replacing what a tunnel may carry empties it for a moment, so that is done only if something must go.
+/// Replaces a peer's allowed IPs only if one must be removed, because replacement briefly clears them.
 fn set_tunnel(key: PublicKey, want: &Tunnel, have: Option<&Tunnel>) -> Option<Step> {
     let Some(have) = have else {
         let Tunnel { endpoint, allowed, .. } = want.clone();
@@ -104,7 +102,7 @@ fn set_tunnel(key: PublicKey, want: &Tunnel, have: Option<&Tunnel>) -> Option<St
     (!same).then_some(Step::SetTunnel { key, endpoint, allowed, replace })
 }
 
-/// The entries of `want` that `have` lacks or has otherwise.
+/// The entries of `want` that are missing or different in `have`.
 fn difference<'a, K: Ord, V: PartialEq>(
     want: &'a BTreeMap<K, V>,
     have: &'a BTreeMap<K, V>,
@@ -136,7 +134,7 @@ mod tests {
         }
     }
 
-    /// Each part of the pod addresses belongs to one tunnel, as in the kernel.
+    /// Generates tables in which each pod CIDR belongs to one tunnel, as in the kernel.
     fn tables() -> impl Strategy<Value = Tables> {
         let owners = prop::collection::btree_map(0u8..6, (0u8..4, 0u8..3), 0..6);
         owners.prop_map(|owners| {
@@ -154,7 +152,7 @@ mod tests {
         })
     }
 
-    /// The kernel, as far as the steps go.
+    /// Applies the steps to a model of the kernel.
     fn apply(kernel: &mut Tables, steps: Vec<Step>) {
         for step in steps {
             match step {
@@ -195,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_plan_leads_to_what_is_wanted_and_then_there_is_none(from in tables(), to in tables()) {
+        fn plan_converges_in_one_pass(from in tables(), to in tables()) {
             let mut kernel = from.clone();
             apply(&mut kernel, plan(&to, &from));
             prop_assert_eq!(&kernel, &to);
@@ -204,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_as_it_should_be_is_not_touched() {
+    fn matching_entries_are_left_unchanged() {
         let mut have = Tables::default();
         have.routes.insert(part(1), route(1, 1));
         have.routes.insert(part(2), route(2, 2));
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tunnel_that_only_gains_is_never_emptied() {
+    fn adding_allowed_ips_does_not_replace_them() {
         let tunnel = |parts: &[u8]| Tunnel {
             endpoint: Some(SocketAddr::from(([10, 77, 0, 1], 51820))),
             allowed: parts.iter().map(|third| part(*third)).collect(),
@@ -227,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_made_from_the_far_end_and_unmade_from_the_near_one() {
+    fn routes_are_added_last_and_removed_first() {
         let mut whole = Tables::default();
         whole.forwarding.insert([1; 6], IpAddr::from([10, 77, 0, 1]));
         whole.neighbours.insert(IpAddr::from([10, 244, 1, 1]), [1; 6]);

@@ -1,5 +1,4 @@
-//! WireGuard's settings over generic netlink (the kernel's `include/uapi/linux/wireguard.h`): a link's key and port, and
-//! its peers. One request, one answer.
+//! Blocking generic netlink client for WireGuard keys, ports and peers (the kernel's `include/uapi/linux/wireguard.h`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -23,29 +22,23 @@ use podium_link::Cidr;
 use super::key::{PrivateKey, PublicKey};
 use super::plan::Tunnel;
 
-/// Why WireGuard's settings could not be read or changed.
+/// A failure to read or change the WireGuard configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum WireGuardError {
-    /// The socket failed.
-    #[error("talk to the kernel while {doing}")]
+    #[error("netlink socket failed while {doing}")]
     Socket {
-        /// What was being done.
         doing: &'static str,
-        /// Why it failed.
         #[source]
         source: io::Error,
     },
-    /// The kernel refused.
+    /// The kernel rejected the request.
     #[error("{doing}")]
     Refused {
-        /// What was being done.
         doing: &'static str,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// The answer made no sense.
-    #[error("the kernel's answer while {0} could not be read")]
+    #[error("invalid netlink reply while {0}")]
     Answer(&'static str),
 }
 
@@ -53,7 +46,7 @@ pub enum WireGuardError {
 #[derive(Debug)]
 pub(super) struct WireGuard {
     socket: Socket,
-    /// The number that the kernel gave the family when its module was loaded.
+    /// The generic netlink family ID, assigned when the module loads.
     family: u16,
     sequence: u32,
 }
@@ -80,7 +73,7 @@ impl WireGuard {
         Ok(opened)
     }
 
-    /// Gives the link its key and port if it has others; `true` if it had.
+    /// Sets the interface's key and port, and returns whether either changed.
     pub(super) fn ensure_device(
         &mut self,
         link: u32,
@@ -98,7 +91,7 @@ impl WireGuard {
         if missing.is_empty() {
             return Ok(false);
         }
-        self.set(link, missing, "giving a WireGuard link its key and port")?;
+        self.set(link, missing, "setting the WireGuard key and port")?;
         Ok(true)
     }
 
@@ -111,7 +104,7 @@ impl WireGuard {
         for attribute in self.device(link)?.into_iter().flatten() {
             let WireguardAttribute::Peers(peers) = attribute else { continue };
             for peer in peers {
-                // A peer that does not fit one message goes on in the next one.
+                // A large peer continues in the next message.
                 let Some((key, part)) = tunnel(&peer) else { continue };
                 let tunnel = tunnels.entry(key).or_default();
                 tunnel.endpoint = tunnel.endpoint.or(part.endpoint);
@@ -122,7 +115,7 @@ impl WireGuard {
         Ok(tunnels)
     }
 
-    /// Makes a peer or changes one. Without `replace`, `allowed` is added.
+    /// Creates or updates a peer. Without `replace`, `allowed` is added to its allowed IPs.
     pub(super) fn set_tunnel(
         &mut self,
         link: u32,
@@ -141,10 +134,10 @@ impl WireGuard {
             peer.push(WireguardPeerAttribute::AllowedIps(allowed));
         }
         let peers = WireguardAttribute::Peers(vec![WireguardPeer(peer)]);
-        self.set(link, vec![peers], "telling WireGuard of a peer")
+        self.set(link, vec![peers], "configuring a WireGuard peer")
     }
 
-    /// Has a peer sent an empty packet now, and whenever it has got none for so long; never if that is 0.
+    /// Sets a peer's persistent keepalive interval, which also sends a keepalive now. 0 disables keepalives.
     pub(super) fn keep_alive(
         &mut self,
         link: u32,
@@ -156,7 +149,7 @@ impl WireGuard {
             WireguardPeerAttribute::PersistentKeepalive(seconds),
         ];
         let peers = WireguardAttribute::Peers(vec![WireguardPeer(peer)]);
-        self.set(link, vec![peers], "keeping a tunnel of WireGuard open")
+        self.set(link, vec![peers], "setting the WireGuard keepalive")
     }
 
     /// Removes a peer.
@@ -170,10 +163,10 @@ impl WireGuard {
             WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe),
         ];
         let peers = WireguardAttribute::Peers(vec![WireguardPeer(peer)]);
-        self.set(link, vec![peers], "removing a peer of WireGuard")
+        self.set(link, vec![peers], "removing a WireGuard peer")
     }
 
-    /// All that the kernel tells of a link, in one or more messages.
+    /// Dumps the attributes of a WireGuard interface, which may span several messages.
     fn device(&mut self, link: u32) -> Result<Vec<Vec<WireguardAttribute>>, WireGuardError> {
         let request = WireguardMessage {
             cmd: WireguardCmd::GetDevice,
@@ -291,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_is_read_as_it_is_written() {
+    fn peer_attributes_round_trip() {
         let allowed = [
             Cidr::new("10.244.1.0".parse().expect("an address"), 24),
             Cidr::new("fd00::1".parse().expect("an address"), 128),

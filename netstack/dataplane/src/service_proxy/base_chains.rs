@@ -1,14 +1,14 @@
-//! The table's fixed part: its sets, and the chains at the kernel's hooks.
+//! The fixed nftables sets and base chains of the Service proxy.
 //!
 //! ```text
-//! prerouting, output (nat)     a service's address and port lead to the chain of its shape
-//! postrouting (nat)            a pod that a service leads to itself, and a client at 127.0.0.1 → the node's pod address
-//!                              from elsewhere, by a service, to elsewhere → an address of this node
-//!                              from a pod, to no pod, service or node → masquerade
-//! forward, output-filter       an address of services that no row has → refused
-//!                              to a pod of this node that is not in set "hairpin", so not there → reset or refused
-//! raw-prerouting, raw-output   the DNS address is not tracked
-//! raw-loopback                 127.0.0.0/8 comes from loopback alone
+//! prerouting, output (nat)     Service address and port → its endpoint chain
+//! postrouting (nat)            hairpin traffic, or a client at 127.0.0.1 → SNAT to the node's pod address
+//!                              external client to a remote endpoint → SNAT to an address of this node
+//!                              pod to a destination outside the cluster → masquerade
+//! forward, output-filter       unassigned Service address → reject
+//!                              local pod address not in set "hairpin" (no such pod) → reset or reject
+//! raw-prerouting, raw-output   the DNS address bypasses conntrack
+//! raw-loopback                 127.0.0.0/8 is accepted from loopback only
 //! ```
 
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ const GUARD: &str = "guard";
 const FIRST: Register = Packet::FIRST;
 const LOOPBACK: Cidr = Cidr { address: IpAddr::V4(Ipv4Addr::LOCALHOST), prefix_length: 8 };
 
-/// What is there stays, except the rules of the base chains, which are written anew.
+/// Builds a transaction that rewrites the base chains and keeps everything else.
 pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Transaction {
     let family = config.family();
     let mut transaction = Transaction::new(super::id(family));
@@ -53,7 +53,7 @@ pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Tr
     transaction
 }
 
-/// The rules that let only some clients to a service: one look-up for each length that a range can have.
+/// Writes the rules for `loadBalancerSourceRanges`: one lookup per possible prefix length.
 pub(super) fn guard(transaction: &mut Transaction, family: Family) {
     let packet = Packet(family);
     transaction.empty_chain(GUARD);
@@ -113,7 +113,7 @@ fn sources(transaction: &mut Transaction, config: &FamilyConfig) {
             from_the_node(it);
         });
     }
-    // Answers to clients that came by this node have to come back by it, or the client does not know them.
+    // Replies must return through this node, which reverses the DNAT.
     for to_pod in [true, false] {
         transaction.rule(CHAIN, |it| {
             packet.within(it.redirected(FIRST), Source, config.node_pods, false);
@@ -156,7 +156,7 @@ fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services:
                 it.refuse(family.number());
             });
         }
-        // Nobody else answers for a pod that is gone: its clients would wait for as long as TCP repeats itself.
+        // Reject traffic to a deleted pod, or its clients would wait until TCP retransmission times out.
         transaction.rule(chain, |it| {
             to_gone_pod(it);
             Packet::reset(it);
@@ -173,7 +173,7 @@ fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
     for (chain, hook) in [("raw-prerouting", Hook::Prerouting), ("raw-output", Hook::Output)] {
         // NF_IP_PRI_RAW: before conntrack.
         transaction.base_chain(chain, "filter", hook, -300);
-        // Questions to the DNS address, and its answers.
+        // Cluster DNS queries and responses.
         for (end, port_offset) in [(Destination, 2), (Source, 0)] {
             transaction.rule(chain, |it| {
                 Packet(config.family()).is(it, end, dns, true);
@@ -184,8 +184,8 @@ fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
     }
 }
 
-/// Pods' links carry loopback's addresses, so that a host port can be at 127.0.0.1; but only between the rewriting of an address and its
-/// undoing. Nobody else gets to what listens there (CVE-2020-8558).
+/// Protects loopback listeners from pods (CVE-2020-8558). Pod interfaces use `route_localnet` for host ports on 127.0.0.1, but loopback
+/// addresses may appear on them only through NAT.
 fn keep_loopback(transaction: &mut Transaction) {
     const CHAIN: &str = "raw-loopback";
     const META_IIF: u32 = 4;

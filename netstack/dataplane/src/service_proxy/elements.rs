@@ -1,7 +1,6 @@
-//! A row of the service table as elements of sets, and the difference between two lots of those.
+//! Encoding of Service entries as nftables set elements, and the diff between two encodings.
 //!
-//! Each part of a key or value starts at a multiple of four bytes, as registers do. Ports are in the order of packets, other numbers in
-//! the host's.
+//! Key and value components are aligned to four bytes, like registers. Ports are in network byte order, other numbers in host order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +11,12 @@ use crate::nft::socket::{NftError, NftSocket};
 use crate::nft::transaction::{SetType, TableId, Transaction, Value, data_type};
 use crate::services::{Endpoint, ServiceAddress, ServiceRow};
 
-/// For which clients an element is.
+/// The clients to which an element applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ClientScope {
-    /// For all that have none of their own.
+    /// All clients without a more specific element.
     Any = 0,
-    /// For those that are neither a pod nor this node.
+    /// Clients that are neither a pod nor this node.
     Outside = 1,
 }
 
@@ -27,22 +26,22 @@ impl ClientScope {
     }
 }
 
-/// The sets that rows are in. All keys begin with the service's: address, protocol, port and side.
+/// The sets that hold Service entries. Every key starts with address, protocol, port and client scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
-    /// To its shape.
+    /// Maps a Service to the parameters of its endpoint chain.
     Services,
-    /// With a number from 0 on, to an endpoint.
+    /// Maps a Service and a zero-based index to an endpoint.
     Endpoints,
-    /// With an endpoint, if clients stay: whether the one that a client had is still one.
+    /// The current endpoints of Services with session affinity, for validating a client's stored endpoint.
     Members,
-    /// If only some may come.
+    /// The Services that restrict source ranges.
     Guarded,
-    /// With the length and the network of a range that may.
+    /// The allowed source ranges, as prefix length and network.
     Allowed,
 }
 
-/// The type of parts that follow each other, and their bytes.
+/// The data type and byte length of a concatenation.
 pub(super) fn joined(family: Family, parts: &[&[u32]]) -> (u32, u32) {
     let parts = parts.concat();
     let words = |part: &u32| if *part == address_type(family) { Packet(family).words() } else { 1 };
@@ -92,12 +91,12 @@ impl Set {
     }
 }
 
-/// Keys and their values, which are empty in sets that are no maps.
+/// The elements of each set. Values are empty except in maps.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Elements(BTreeMap<Set, BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl Elements {
-    /// Of those rows that are of the family.
+    /// Encodes the Service entries of one IP family.
     pub(super) fn of<'a>(
         family: Family,
         rows: impl Iterator<Item = (&'a ServiceAddress, &'a ServiceRow)>,
@@ -123,7 +122,7 @@ impl Elements {
         elements
     }
 
-    /// All that the kernel has.
+    /// Reads all elements from the kernel.
     pub(super) fn read(socket: &NftSocket, table: TableId) -> Result<Self, NftError> {
         let read = |set: Set| {
             let elements = table.elements(socket, set.name())?.into_iter();
@@ -136,12 +135,12 @@ impl Elements {
         self.in_set(set).next().is_some()
     }
 
-    /// One for each side of each row.
+    /// The endpoint chain of each entry and client scope.
     pub(super) fn shapes(&self) -> impl Iterator<Item = EndpointChain> {
         self.in_set(Set::Services).filter_map(|(_, shape)| EndpointChain::parse(shape))
     }
 
-    /// Writes what makes the other of these, and nothing else.
+    /// Writes the minimal changes that turn `self` into `other`.
     pub(super) fn turn_into(&self, other: &Self, transaction: &mut Transaction) {
         for set in Set::ALL {
             transaction.delete_elements(set.name(), self.beyond(other, set).map(|(key, _)| key));
@@ -152,7 +151,7 @@ impl Elements {
         }
     }
 
-    /// Those that the other has not, or with another value.
+    /// The elements that are missing or different in `other`.
     fn beyond<'a>(
         &'a self,
         other: &'a Self,
@@ -223,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn every_element_is_as_long_as_its_set_says_in_both_families() {
+    fn element_lengths_match_set_types_in_both_families() {
         for (family, network) in [(Family::V4, "10.0.0."), (Family::V6, "fd00::")] {
             let elements = Elements::of(family, table(network, &[2]).iter());
             for set in Set::ALL {
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_is_replaced_leaves_the_others_alone() {
+    fn replacing_an_endpoint_leaves_others_unchanged() {
         let of = |endpoints| Elements::of(Family::V4, table("10.0.0.", endpoints).iter());
         let (before, after) = (of(&[2, 3, 4]), of(&[2, 3, 5]));
         assert_eq!(Set::ALL.map(|set| after.beyond(&before, set).count()), [0, 1, 1, 0, 0]);

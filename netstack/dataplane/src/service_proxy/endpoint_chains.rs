@@ -1,7 +1,7 @@
-//! The chains that choose an endpoint.
+//! The nftables chains that select a Service endpoint.
 //!
-//! How many there are to choose from, and for how long a choice is remembered, are constants of a rule. So there is a chain for each
-//! such shape that a row has, and all rows of that shape go through it.
+//! The endpoint count and the session affinity timeout are constants in a rule. Each combination in use, called a shape, has one chain that
+//! all matching Services share.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,22 +15,23 @@ use crate::nft::expression::{Expressions, Register, Verdict};
 use crate::nft::socket::{NftError, NftSocket};
 use crate::nft::transaction::{SetType, Transaction, Value, data_type};
 
-/// From a shape to its chain.
+/// The map from a shape to its chain.
 pub(super) const SHAPES: &str = "shapes";
-/// From a client and a service to an endpoint. Packets fill it, up to the kernel's 65,535 elements; it is made when a row needs it.
+/// The session affinity map from client and Service to endpoint. It is created on demand and filled by packets, up to the kernel's limit of
+/// 65,535 elements.
 const CLIENTS: &str = "clients";
 
-/// See the module.
+/// The parameters that identify a shared endpoint selection chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EndpointChain {
     pub(super) side: ClientScope,
-    /// Of endpoints.
+    /// The number of endpoints.
     pub(super) count: u32,
-    /// For which a client stays with its endpoint; 0 if it does not.
+    /// The session affinity timeout; 0 disables affinity.
     pub(super) seconds: u32,
 }
 
-/// The shapes that have a chain in the kernel, and how many of these rows have each.
+/// Reads the kernel's endpoint chains and counts the entries that use each.
 pub(super) fn read(
     socket: &NftSocket,
     family: Family,
@@ -81,7 +82,7 @@ impl EndpointChain {
                 if self.seconds > 0 {
                     self.add_affinity(transaction, packet);
                 }
-                // The second is for a packet that counted the endpoints before a transaction, and chooses after it.
+                // The second rule handles a packet that read the endpoint count before a transaction and selects after it.
                 for among in [count, 1] {
                     transaction.rule(&chain, |it| {
                         packet.service(it, self.side);
@@ -104,7 +105,7 @@ impl EndpointChain {
         format!("{side}-to-{}-for-{}", self.count, self.seconds)
     }
 
-    /// A client for whom there is no room in the map passes these rules, and is treated as if nobody stayed.
+    /// Adds the session affinity rules. If the map is full, a new client is balanced without affinity.
     fn add_affinity(self, transaction: &mut Transaction, packet: Packet) {
         const TIMEOUT_AND_FILLED_BY_PACKETS: u32 = 0x30;
         let (family, chain) = (packet.0, self.chain());
@@ -120,16 +121,16 @@ impl EndpointChain {
                 rest(it);
             });
         };
-        // Its endpoint is still one.
+        // The stored endpoint is still valid.
         rule(&|it| {
             it.value_by_map(CLIENTS, entry.0, entry.1).in_set(Set::Members.name(), packet.key());
             rewrite(it.remember(CLIENTS, entry, time), packet);
         });
-        // It is not.
+        // The stored endpoint was removed.
         rule(&|it| {
             it.value_by_map(CLIENTS, entry.0, entry.1).forget(CLIENTS, entry);
         });
-        // It has none. Of two connections that begin at once, one chooses for both.
+        // No endpoint is stored. Of two concurrent connections, the first insertion decides for both.
         rule(&|it| {
             choose(it, packet, self.count);
             rewrite(
@@ -140,7 +141,7 @@ impl EndpointChain {
     }
 }
 
-/// One of the first endpoints of the service into the tail.
+/// Loads a random one of the first `among` endpoints into the tail registers.
 fn choose(it: &mut Expressions<'_>, packet: Packet, among: u32) {
     it.random(packet.tail(), among).value_by_map(
         Set::Endpoints.name(),
@@ -149,7 +150,7 @@ fn choose(it: &mut Expressions<'_>, packet: Packet, among: u32) {
     );
 }
 
-/// Sends the connection to the endpoint in the tail.
+/// Applies DNAT to the endpoint in the tail registers.
 fn rewrite(it: &mut Expressions<'_>, packet: Packet) {
     let address = packet.tail();
     it.destination(packet.0.number(), address, Register(address.0 + packet.words()));

@@ -1,10 +1,10 @@
-//! Where a packet of either family has what the rules look at, and in which registers they keep it.
+//! Packet field offsets and the register layout of Service proxy rules.
 //!
 //! ```text
 //! │ client │ address . protocol . port . side │ tail │      an address takes one register, or four; all else one
 //! ```
 //!
-//! Every key of a set is a run of these, and with IPv6 they are all sixteen.
+//! Every set key is a contiguous run of these registers. IPv6 uses all sixteen.
 
 use std::net::IpAddr;
 
@@ -15,31 +15,30 @@ use crate::ip_family::{Family, octets};
 use crate::nft::expression::{Expressions, Header, Register};
 use crate::services::Protocol;
 
-/// One of a packet's two ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum AddressField {
     Source,
     Destination,
 }
 
-/// A packet of one family.
+/// The field and register layout for one IP family.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Packet(pub(super) Family);
 
 impl Packet {
     pub(super) const FIRST: Register = Register(0);
 
-    /// How many registers an address takes.
+    /// The number of registers that an address occupies.
     pub(super) fn words(self) -> u32 {
         u32::from(self.0.bits() / 32)
     }
 
-    /// Where the service's key begins.
+    /// The first register of the Service key.
     pub(super) fn key(self) -> Register {
         Register(self.words())
     }
 
-    /// What follows the key.
+    /// The first register after the Service key.
     pub(super) fn tail(self) -> Register {
         Register(2 * self.words() + 3)
     }
@@ -54,7 +53,7 @@ impl Packet {
         it.payload(to, Header::Network, offset, 4 * self.words());
     }
 
-    /// Only the first bits of an address.
+    /// Loads an address masked to a prefix length.
     pub(super) fn network(
         self,
         it: &mut Expressions<'_>,
@@ -67,7 +66,7 @@ impl Packet {
         it.mask(to, &mask.to_be_bytes()[..usize::from(self.0.bits() / 8)]);
     }
 
-    /// The key of the service that the packet goes to.
+    /// Loads the key of the packet's destination Service.
     pub(super) fn service(self, it: &mut Expressions<'_>, side: ClientScope) {
         let after = 2 * self.words();
         self.address(it, AddressField::Destination, self.key());
@@ -75,7 +74,7 @@ impl Packet {
         it.constant(Register(after + 2), &side.bytes());
     }
 
-    /// Goes on only if that end is (or is not) in the range.
+    /// Matches an address field against a CIDR, optionally negated.
     pub(super) fn within(
         self,
         it: &mut Expressions<'_>,
@@ -87,7 +86,7 @@ impl Packet {
         it.compare(Self::FIRST, inside, &octets(range.network().address));
     }
 
-    /// Goes on only if that end is (or is not) the address.
+    /// Matches an address field against one address, optionally negated.
     pub(super) fn is(
         self,
         it: &mut Expressions<'_>,
@@ -99,7 +98,7 @@ impl Packet {
         it.compare(Self::FIRST, equal, &octets(address));
     }
 
-    /// Resets a connection of TCP: unlike ICMP, the kernel does not ration that.
+    /// Rejects TCP with a reset, which unlike ICMP is not rate-limited.
     pub(super) fn reset(it: &mut Expressions<'_>) {
         it.protocol(Self::FIRST).compare(Self::FIRST, true, &[Protocol::Tcp.number()]).reset();
     }

@@ -1,4 +1,4 @@
-//! Clients that stay with their endpoint.
+//! Kernel tests of Service session affinity.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::topology::{CLUSTER_IP, FAMILIES, NODE, Topology, pod, row, tcp};
 
 const HOUR: Option<Duration> = Some(Duration::from_secs(3600));
 
-/// Who answers so many connections that chance gives them to one of three endpoints once in ten billion times.
+/// The endpoints reached by a series of connections. Without affinity, the chance that all hit one of three is 1 in 10 billion.
 fn answering(client: &Namespace, to: ServiceAddress) -> BTreeSet<u8> {
     let ask =
         |_| client.ask(to.address, to.port).expect("an answer").0.parse().expect("a pod's number");
@@ -21,7 +21,7 @@ fn staying(family: Family, pods: &[u8], affinity: Option<Duration>) -> ServiceRo
     ServiceRow { affinity, ..row(family, &pods.iter().copied().map(pod).collect::<Vec<_>>()) }
 }
 
-/// The one endpoint that a client gets.
+/// Asserts that the client always reaches the same endpoint, and returns it.
 fn the_one(client: &Namespace, to: ServiceAddress) -> u8 {
     let all = answering(client, to);
     assert_eq!(all.len(), 1, "{to:?}: {all:?}");
@@ -42,17 +42,17 @@ fn stays_until_it_is_switched_off(address: [u8; 4], client: fn(&Topology) -> &Na
 }
 
 #[test]
-fn affinity_of_a_cluster_address_works_and_can_be_switched() {
+fn cluster_ip_affinity_can_be_toggled() {
     stays_until_it_is_switched_off(CLUSTER_IP, |site| &site.pods[0]);
 }
 
 #[test]
-fn affinity_of_a_node_port_works_and_can_be_switched() {
+fn node_port_affinity_can_be_toggled() {
     stays_until_it_is_switched_off(NODE, |site| &site.outside);
 }
 
 #[test]
-fn a_client_stays_while_other_endpoints_come_and_go_and_finds_another_when_its_own_goes() {
+fn affinity_holds_until_the_endpoint_is_removed() {
     let mut site = Topology::new(6);
     for family in FAMILIES {
         let service = tcp(family, CLUSTER_IP, 80);
@@ -67,14 +67,14 @@ fn a_client_stays_while_other_endpoints_come_and_go_and_finds_another_when_its_o
 }
 
 #[test]
-fn a_client_that_stays_away_for_long_enough_is_forgotten() {
+fn affinity_expires_after_timeout() {
     let (mut site, family) = (Topology::new(4), Family::V4);
     let (service, time) = (tcp(family, CLUSTER_IP, 80), Duration::from_secs(1));
     site.serve(service, staying(family, &[1], Some(time)));
     assert_eq!(the_one(&site.pods[0], service), 1);
     site.serve(service, staying(family, &[1, 2, 3], Some(time)));
     let began = Instant::now();
-    // Every look renews the time, so looks are further apart than that.
+    // Each connection resets the timeout, so probe less often than that.
     loop {
         std::thread::sleep(time * 5 / 4);
         if site.pods[0].ask(service.address, service.port).expect("an answer").0 != "1" {

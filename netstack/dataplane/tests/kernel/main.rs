@@ -1,4 +1,4 @@
-//! The data path against the kernel: nodes and their pods as network namespaces, real connections between them.
+//! Dataplane tests against the kernel, with nodes and pods as network namespaces.
 
 mod affinity;
 mod namespace;

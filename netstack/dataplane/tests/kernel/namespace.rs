@@ -1,4 +1,4 @@
-//! A network namespace as a machine or a pod, and the talk between them.
+//! Test helpers for network namespaces that represent machines and pods.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -10,10 +10,10 @@ use podium_link::Cidr;
 use podium_link::netlink::{Netlink, Route};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
-/// Nothing here takes long, but the machine may be busy.
+/// A generous timeout, because the host may be busy.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
-/// A network namespace, kept by its file.
+/// A network namespace, kept alive by a file descriptor.
 pub(crate) struct Namespace(File);
 
 impl Namespace {
@@ -34,7 +34,7 @@ impl Namespace {
         self.0.as_fd()
     }
 
-    /// Runs `work` on a thread inside.
+    /// Runs `work` on a thread in this namespace.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
@@ -46,7 +46,7 @@ impl Namespace {
         })
     }
 
-    /// Sends what is for `destination` to a gateway on a link.
+    /// Adds a route to `destination` through a gateway.
     pub(crate) fn route(&self, destination: Cidr, link: &str, gateway: IpAddr) {
         self.run(|| {
             let mut netlink = Netlink::open().expect("rtnetlink");
@@ -70,7 +70,7 @@ impl Namespace {
             for stream in listener.incoming() {
                 let mut stream = stream.expect("accept");
                 let client = stream.peer_addr().expect("the client").ip().to_canonical();
-                // A client that is gone already has its answer.
+                // The client may already have disconnected.
                 let _ = write!(stream, "{name} {client}");
             }
         });
@@ -97,7 +97,7 @@ pub(crate) fn cidr(text: &str) -> Cidr {
     text.parse().expect(text)
 }
 
-/// Makes the calling thread's namespace a router, as PID 1 does with the machine.
+/// Enables IP forwarding in the calling thread's namespace, as PID 1 does on a machine.
 pub(crate) fn route_packets() {
     for name in ["ipv4/conf/all/rp_filter", "ipv4/conf/default/rp_filter"] {
         write_setting(name, "0");
@@ -107,7 +107,7 @@ pub(crate) fn route_packets() {
     }
 }
 
-/// Of the thread's own namespace: /proc/sys/net follows the thread that opens it.
+/// Writes a sysctl in the calling thread's network namespace.
 pub(crate) fn write_setting(name: &str, value: &str) {
     std::fs::write(format!("/proc/sys/net/{name}"), value).expect(name);
 }

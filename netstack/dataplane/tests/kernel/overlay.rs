@@ -1,5 +1,5 @@
-//! Several nodes on one wire, and the pods on them. WireGuard is tested where the kernel has it: the shipped one does, and
-//! the scenario that runs these tests on it asks for it by `PODIUM_TEST_WIREGUARD`, so that its absence is a failure there.
+//! Kernel tests of the overlay with several nodes on one LAN. WireGuard is tested if the kernel supports it. `PODIUM_TEST_WIREGUARD`, set
+//! for runs on the image's kernel, makes it mandatory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,10 +25,10 @@ const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 50);
 const UPLINK: &str = "eth0";
 const UPLINK_MTU: u32 = 1500;
 const ECHO: u16 = 7;
-/// Of an IPv4 and a UDP header.
+/// The combined size of the IPv4 and UDP headers.
 const HEADERS: usize = 28;
 
-/// How packets reach other nodes, without the node's own key.
+/// An overlay mode without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     WireGuard,
@@ -54,7 +54,7 @@ pub(crate) fn key(number: u8) -> PrivateKey {
     PrivateKey::new([number; 32])
 }
 
-/// The modes that this kernel has.
+/// The overlay modes that this kernel supports.
 pub(crate) fn modes() -> Vec<Mode> {
     let mut modes = vec![Mode::Vxlan, Mode::Routes];
     let make = || Netlink::open().expect("rtnetlink").add_wireguard("probe", 1420);
@@ -67,7 +67,7 @@ pub(crate) fn modes() -> Vec<Mode> {
     modes
 }
 
-/// A wire with machines on it.
+/// A layer 2 network that connects test machines.
 struct Lan(Namespace);
 
 impl Lan {
@@ -119,7 +119,7 @@ fn pod_address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 244, number, 2)
 }
 
-/// A node with the underlay address .`number`, the part `number` of the pod addresses, and one pod.
+/// A node with one pod. `number` selects its underlay address and pod CIDR.
 struct Node {
     number: u8,
     mode: Mode,
@@ -134,7 +134,7 @@ impl Node {
         let (namespace, pod) = (Namespace::new(), Namespace::new());
         wire.plug(&namespace, number);
         let mut dataplane = namespace.run(|| {
-            // Not every kernel that tests run on has dummies; any link of the right name will do.
+            // Some test kernels lack dummy interfaces; any interface of the right name works.
             let own = File::open("/proc/thread-self/ns/net").expect("this namespace");
             let mut netlink = Netlink::open().expect("rtnetlink");
             netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
@@ -149,7 +149,7 @@ impl Node {
         Self { number, mode, namespace, pod, dataplane, overlay }
     }
 
-    /// What a restart of the node does: everything is opened anew.
+    /// Reopens everything, as a restart of the node daemon does.
     fn restart(&mut self) {
         let (number, mode) = (self.number, self.mode);
         let opened = self.namespace.run(|| (open_dataplane(number), open_overlay(number, mode)));
@@ -229,13 +229,13 @@ fn echo(namespace: &Namespace) {
         let mut buffer = [0; 65536];
         loop {
             let (length, from) = socket.recv_from(&mut buffer).expect("receive");
-            // The asker may be gone, and then its port answers so.
+            // The client may already have closed its port.
             let _ = socket.send_to(&buffer[..length], from);
         }
     });
 }
 
-/// A socket whose packets are never cut into pieces, connected to an [`echo`].
+/// A socket with fragmentation disabled, connected to an [`echo`] server.
 fn uncut(namespace: &Namespace, to: Ipv4Addr) -> UdpSocket {
     use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
     let socket = namespace.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind"));
@@ -245,7 +245,7 @@ fn uncut(namespace: &Namespace, to: Ipv4Addr) -> UdpSocket {
     socket
 }
 
-/// Whether a packet of this size, headers included, comes back.
+/// Returns whether a packet of this size, headers included, is echoed.
 fn comes_back(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> {
     let sent = vec![7; packet_bytes - HEADERS];
     socket.send(&sent)?;
@@ -255,7 +255,7 @@ fn comes_back(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> 
 }
 
 #[test]
-fn pods_and_nodes_reach_those_of_other_nodes_with_their_own_addresses() {
+fn cross_node_traffic_preserves_source_addresses() {
     for mode in modes() {
         let wire = Lan::new();
         let nodes = cluster(&wire, 3, mode);
@@ -270,14 +270,14 @@ fn pods_and_nodes_reach_those_of_other_nodes_with_their_own_addresses() {
             assert_eq!(ask(&node.namespace, second.0, 8080), ("pod".into(), own), "{mode:?}");
             assert_eq!(ask(&node.pod, second.1, 9090), ("node".into(), pod), "{mode:?}");
             assert_eq!(ask(&node.namespace, second.1, 9090), ("node".into(), own), "{mode:?}");
-            // The node's address on the wire, too: no translation between pods and nodes.
+            // Traffic to a node's underlay address is not translated either.
             assert_eq!(ask(&node.pod, underlay(2), 9090), ("node".into(), pod), "{mode:?}");
         }
     }
 }
 
 #[test]
-fn who_is_no_node_sees_the_nodes_address() {
+fn external_traffic_is_masqueraded() {
     let wire = Lan::new();
     let nodes = cluster(&wire, 1, Mode::Vxlan);
     let outside = Namespace::new();
@@ -306,7 +306,7 @@ fn a_service_reaches_an_endpoint_on_another_node() {
 }
 
 #[test]
-fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
+fn node_port_reaches_any_pod_from_any_client() {
     const PORT: u16 = 30_080;
     for mode in modes() {
         let wire = Lan::new();
@@ -323,7 +323,7 @@ fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
             node.dataplane.apply_services(&table).expect("the service");
         };
         let ask = |from: &Namespace| from.ask(underlay(1), PORT).expect("an answer");
-        // A pod on the node itself sees who asks; one elsewhere sees the node, by which its answers have to go.
+        // A local pod sees the client's address. A remote pod sees the node's, because replies must return through it.
         lead_to(&mut nodes[0], 1);
         assert_eq!(ask(&outside), ("near".into(), IpAddr::V4(underlay(99))), "{mode:?}");
         lead_to(&mut nodes[0], 2);
@@ -340,7 +340,7 @@ fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
 }
 
 #[test]
-fn a_packet_of_the_largest_size_passes_whole_and_a_larger_one_is_refused() {
+fn mtu_sized_packet_passes_and_larger_one_is_rejected() {
     for mode in modes() {
         let wire = Lan::new();
         let nodes = cluster(&wire, 2, mode);
@@ -358,7 +358,7 @@ fn a_packet_of_the_largest_size_passes_whole_and_a_larger_one_is_refused() {
     }
 }
 
-/// How many pieces of packets the namespace made.
+/// The number of IP fragments that the namespace has created.
 fn pieces(namespace: &Namespace) -> u64 {
     let text = namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp"));
     let text = text.expect("the counters");
@@ -369,7 +369,7 @@ fn pieces(namespace: &Namespace) -> u64 {
 }
 
 #[test]
-fn the_largest_packet_follows_the_uplink() {
+fn overlay_mtu_follows_the_uplink() {
     for mode in modes() {
         let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
@@ -404,7 +404,7 @@ fn restarts_lose_no_packet_and_change_nothing() {
             let asking = scope.spawn(|| {
                 let mut exchanged = 0;
                 while !over.load(Ordering::Relaxed) {
-                    // A lost packet would be waited for up to the limit, and fail.
+                    // A lost packet fails the test with a timeout.
                     assert!(comes_back(&socket, 100).expect("no packet is lost"));
                     exchanged += 1;
                     running.store(true, Ordering::Relaxed);
@@ -428,7 +428,7 @@ fn restarts_lose_no_packet_and_change_nothing() {
 }
 
 #[test]
-fn peers_come_go_and_move_and_the_rest_stays() {
+fn peer_changes_do_not_affect_other_peers() {
     for mode in modes() {
         let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
@@ -453,7 +453,7 @@ fn peers_come_go_and_move_and_the_rest_stays() {
         assert!(nodes[0].routes().contains(&foreign), "{mode:?}");
         assert_eq!(nodes[0].apply(&[1, 2]).changed, gone, "{mode:?}");
         assert!(nodes[0].pod.ask(pod_address(2), 8080).is_ok(), "{mode:?}");
-        // The second machine gets another address; the first is told, and before of one that nobody has.
+        // Readdress the second machine. The first is given an unused address, then the correct one.
         nodes[1].namespace.run(|| {
             let mut netlink = Netlink::open().expect("rtnetlink");
             let uplink = netlink.link(UPLINK).expect("links").expect("the uplink").index;
@@ -469,7 +469,7 @@ fn peers_come_go_and_move_and_the_rest_stays() {
         };
         let nowhere = tell(13);
         assert_eq!(nowhere.changed, 1, "{mode:?}: {nowhere:?}");
-        // WireGuard sends to where a peer's last packet came from, so it may know before it is told.
+        // WireGuard may already have learned the new endpoint by roaming.
         let least = usize::from(mode != Mode::WireGuard);
         let moved = tell(12);
         assert!((least..=1).contains(&moved.changed), "{mode:?}: {moved:?}");
@@ -482,7 +482,7 @@ fn peers_come_go_and_move_and_the_rest_stays() {
 }
 
 #[test]
-fn another_mode_takes_the_place_of_the_first() {
+fn mode_change_replaces_the_overlay() {
     let wire = Lan::new();
     let mut nodes = cluster(&wire, 2, Mode::Vxlan);
     nodes[1].pod.serve(8080, "pod");
@@ -500,7 +500,7 @@ fn another_mode_takes_the_place_of_the_first() {
 }
 
 #[test]
-fn an_address_that_no_link_has_is_named() {
+fn missing_uplink_error_names_the_address() {
     let wire = Lan::new();
     let mut node = Node::new(&wire, 1, Mode::Vxlan);
     let (own, peers) = (IpAddr::V4(underlay(99)), BTreeMap::new());

@@ -1,4 +1,4 @@
-//! Many connections, and many services. They say nothing of one kernel that another would not, and are left out under emulation.
+//! Scale tests with many connections and Services. They do not depend on the kernel version and are not run under emulation.
 
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use podium_dataplane::{Endpoint, Family, ServiceAddress, ServiceRow, ServiceTabl
 use crate::namespace::{LIMIT, Namespace};
 use crate::topology::{CLUSTER_IP, PORT, Topology, at, pod, row, tcp};
 
-/// Fewer than a listener lets wait.
+/// Concurrent connections; fewer than the listen backlog.
 const AT_ONCE: usize = 100;
 
 /// Opens connections, and counts how many each listener gets.
@@ -20,7 +20,7 @@ fn shares(
 ) -> Vec<usize> {
     let connect = |_| {
         let stream = TcpStream::connect((to.address, to.port)).expect("connected");
-        // Ended by a reset, its port is free at once.
+        // Close with a reset to free the port immediately.
         rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO))
             .expect("no lingering");
         stream
@@ -46,7 +46,7 @@ fn shares(
 }
 
 #[test]
-fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
+fn load_is_even_and_skips_removed_endpoints() {
     const COUNTED: u16 = 9090;
     let mut site = Topology::new(11);
     let listen = |pod: &Namespace| {
@@ -56,7 +56,7 @@ fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
         listener
     };
     let listeners: Vec<_> = site.pods[1..].iter().map(listen).collect();
-    // A point is ten standard deviations of the first, and five of the second.
+    // One percentage point is ten standard deviations for IPv4 and five for IPv6.
     for (family, connections) in [(Family::V4, 100_000), (Family::V6, 25_000)] {
         let service = tcp(family, CLUSTER_IP, 80);
         let from = |first: u8| {
@@ -77,7 +77,7 @@ fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
 }
 
 #[test]
-fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
+fn update_cost_is_independent_of_service_count() {
     let (mut site, family) = (Topology::new(2), Family::V4);
     let service =
         |index: u16| tcp(family, [10, 96, index.to_be_bytes()[0], index.to_be_bytes()[1]], 80);
@@ -90,7 +90,7 @@ fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
             site.serve(service(1), row(family, &[pod(0), pod(1)][..=round % 2]));
             began.elapsed()
         };
-        // The quickest is the one that nothing else on this machine came between.
+        // The minimum is the sample least affected by other load.
         (0..50).map(change).min().expect("a time")
     });
     println!("one change: {few:?} among 10 services, {many:?} among 10,000");
@@ -98,7 +98,7 @@ fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
 }
 
 #[test]
-fn a_service_may_have_more_endpoints_than_a_message_holds() {
+fn endpoints_can_span_several_netlink_messages() {
     let (mut site, family) = (Topology::new(2), Family::V6);
     let service = tcp(family, CLUSTER_IP, 80);
     let many: ServiceRow = (1..=5000)

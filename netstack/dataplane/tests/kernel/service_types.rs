@@ -1,4 +1,4 @@
-//! The ways to a service, in both families: where each leads, and who the pod thinks has come.
+//! Kernel tests of endpoint selection and source addresses for ClusterIP, NodePort, LoadBalancer and host ports, in both IP families.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -14,18 +14,18 @@ use crate::topology::{
     gets_no_answer, pod, range, row, tcp,
 };
 
-/// Who answers, and whom it sees.
+/// Returns the name of the responding server and the client address it saw.
 fn ask(client: &Namespace, to: ServiceAddress) -> (String, IpAddr) {
     client.ask(to.address, to.port).unwrap_or_else(|error| panic!("{to:?}: {error}"))
 }
 
-/// A node port, and a balancer's or external address.
+/// A node port and a load balancer or external IP.
 fn published(family: Family) -> [ServiceAddress; 2] {
     [tcp(family, NODE, 30_080), tcp(family, BALANCER, 80)]
 }
 
 #[test]
-fn a_cluster_address_keeps_the_clients_unless_that_is_the_endpoint() {
+fn cluster_ip_preserves_source_except_for_hairpin() {
     let mut site = Topology::new(2);
     for family in FAMILIES {
         let (service, sees) = (tcp(family, CLUSTER_IP, 80), |name: &str, client| {
@@ -41,7 +41,7 @@ fn a_cluster_address_keeps_the_clients_unless_that_is_the_endpoint() {
 }
 
 #[test]
-fn outsiders_keep_their_address_at_pods_of_the_node_that_they_came_by() {
+fn external_source_is_preserved_for_local_endpoints() {
     let mut site = Topology::new(1);
     for family in FAMILIES {
         for service in published(family) {
@@ -54,7 +54,7 @@ fn outsiders_keep_their_address_at_pods_of_the_node_that_they_came_by() {
 }
 
 #[test]
-fn under_local_outsiders_stay_on_the_node_or_get_no_answer_and_insiders_go_anywhere() {
+fn local_traffic_policy_restricts_only_external_clients() {
     let mut site = Topology::new(2);
     for family in FAMILIES {
         let local = |here: &[[u8; 4]]| ServiceRow {
@@ -77,7 +77,7 @@ fn under_local_outsiders_stay_on_the_node_or_get_no_answer_and_insiders_go_anywh
 }
 
 #[test]
-fn an_endpoint_that_is_the_node_itself_sees_the_outsider() {
+fn host_network_endpoint_sees_external_source() {
     let mut site = Topology::new(0);
     site.near.serve(PORT, "node");
     for family in FAMILIES {
@@ -88,7 +88,7 @@ fn an_endpoint_that_is_the_node_itself_sees_the_outsider() {
 }
 
 #[test]
-fn without_any_endpoint_everybody_is_refused_by_every_way() {
+fn every_service_type_rejects_without_endpoints() {
     let mut site = Topology::new(1);
     for family in FAMILIES {
         for service in published(family).into_iter().chain([tcp(family, CLUSTER_IP, 80)]) {
@@ -102,7 +102,7 @@ fn without_any_endpoint_everybody_is_refused_by_every_way() {
 }
 
 #[test]
-fn only_clients_in_the_source_ranges_get_an_answer() {
+fn source_ranges_drop_other_clients() {
     let mut site = Topology::new(2);
     for family in FAMILIES {
         let service = tcp(family, BALANCER, 80);
@@ -125,7 +125,7 @@ fn only_clients_in_the_source_ranges_get_an_answer() {
 }
 
 #[test]
-fn host_ports_of_one_number_are_told_apart_by_address_and_protocol() {
+fn host_ports_are_distinguished_by_address_and_protocol() {
     let (mut site, family) = (Topology::new(3), Family::V4);
     let (loopback, of_node) = (tcp(family, [127, 0, 0, 1], 54_323), tcp(family, NODE, 54_323));
     site.serve(loopback, row(family, &[pod(0)]));
@@ -161,7 +161,7 @@ fn datagrams(namespace: &Namespace, port: u16) -> UdpSocket {
 }
 
 #[test]
-fn datagrams_of_ipv6_move_to_an_endpoint_of_now() {
+fn ipv6_udp_flow_moves_to_a_current_endpoint() {
     let (mut site, family) = (Topology::new(3), Family::V6);
     let service = ServiceAddress { protocol: Protocol::Udp, ..tcp(family, CLUSTER_IP, 53) };
     let client = datagrams(&site.pods[0], 0);
@@ -173,7 +173,7 @@ fn datagrams_of_ipv6_move_to_an_endpoint_of_now() {
     }
 }
 
-/// The first packet of an association (RFC 9260, 3.3.2), by hand: the kernel need not speak SCTP to lead it on.
+/// Builds an SCTP INIT packet (RFC 9260, 3.3.2). The kernel can forward it without the SCTP module.
 fn sctp_init(port: u16) -> Vec<u8> {
     let chunk = [1, 0, 0, 20, 0, 0, 0, 7, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
     let mut packet = [&40_000u16.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
@@ -184,7 +184,7 @@ fn sctp_init(port: u16) -> Vec<u8> {
 }
 
 #[test]
-fn sctp_is_led_to_its_endpoint() {
+fn sctp_is_forwarded_to_its_endpoint() {
     let mut site = Topology::new(2);
     for (family, domain) in [(Family::V4, AddressFamily::INET), (Family::V6, AddressFamily::INET6)]
     {
@@ -205,7 +205,7 @@ fn sctp_is_led_to_its_endpoint() {
 }
 
 #[test]
-fn a_node_that_starts_with_one_family_leaves_the_other_until_it_is_added() {
+fn single_stack_start_preserves_the_other_family() {
     let (mut site, family) = (Topology::new(3), Family::V6);
     let service = tcp(family, CLUSTER_IP, 80);
     site.serve(service, row(family, &[pod(1)]));
@@ -225,9 +225,9 @@ fn a_node_that_starts_with_one_family_leaves_the_other_until_it_is_added() {
 }
 
 #[test]
-fn pods_keep_their_address_in_all_of_a_network_that_has_grown_also_when_their_node_starts_anew() {
+fn enlarged_cluster_cidr_is_not_masqueraded_across_restarts() {
     let (mut site, family) = (Topology::new(1), Family::V4);
-    // Somebody outside stands in for the pod of a node that has its part of the larger network.
+    // The external host acts as a pod in the added part of the cluster CIDR.
     let beyond = [10, 192, 0, 2];
     site.outside.run(|| {
         let mut netlink = Netlink::open().expect("rtnetlink");

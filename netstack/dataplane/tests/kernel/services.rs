@@ -1,4 +1,4 @@
-//! One node and its pods: their links, services, and what a restart finds.
+//! Single-node kernel tests of pod attachment, Services and restarts.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -35,7 +35,7 @@ impl Node {
     fn new(pods: u8) -> Self {
         let namespace = Namespace::new();
         namespace.run(|| {
-            // Not every kernel that tests run on has dummies; any link of the right name will do.
+            // Some test kernels lack dummy interfaces; any interface of the right name works.
             let own = File::open("/proc/thread-self/ns/net").expect("this namespace");
             let mut netlink = Netlink::open().expect("rtnetlink");
             netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
@@ -130,7 +130,7 @@ fn a_service_without_endpoints_refuses_at_once() {
 }
 
 #[test]
-fn a_range_that_is_added_is_served_like_the_first() {
+fn additional_service_cidr_is_served() {
     let node = Node::new(2);
     let mut dataplane = node.open();
     let (address, nobody) = (Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11));
@@ -149,7 +149,7 @@ fn a_range_that_is_added_is_served_like_the_first() {
         ("second".into(), NODE.into())
     );
     assert_eq!(node.pods[0].ask(address, 80).expect("from a pod").0, "second");
-    // Another node of this machine finds the range, and takes it away.
+    // A restarted dataplane finds the range and removes it.
     let mut dataplane = node.open();
     for client in [&node.pods[0], &node.namespace] {
         let error = client.ask(nobody, 80).expect_err("no such service");
@@ -189,14 +189,14 @@ fn serve_datagrams(pod: &Namespace, name: &'static str) {
     std::thread::spawn(move || {
         loop {
             let (_, client) = socket.recv_from(&mut [0; 16]).expect("a datagram");
-            // A client that is gone needs no answer.
+            // The client may already have closed its port.
             let _ = socket.send_to(name.as_bytes(), client);
         }
     });
 }
 
 #[test]
-fn datagrams_of_one_socket_go_to_an_endpoint_of_now() {
+fn udp_flow_moves_to_a_current_endpoint() {
     let node = Node::new(3);
     serve_datagrams(&node.pods[1], "first");
     serve_datagrams(&node.pods[2], "second");
@@ -223,7 +223,7 @@ fn datagrams_of_one_socket_go_to_an_endpoint_of_now() {
     assert_eq!(ask(), "first", "its endpoint is still there");
     dataplane.apply_services(&datagrams(&[4])).expect("apply");
     assert_eq!(ask(), "second");
-    // A node that ended between the table and the flows is made up for by the next.
+    // After a crash between the table update and the conntrack cleanup, the next process cleans up.
     drop(dataplane);
     let mut next = node.open();
     next.apply_services(&datagrams(&[3])).expect("apply");
@@ -231,7 +231,7 @@ fn datagrams_of_one_socket_go_to_an_endpoint_of_now() {
 }
 
 #[test]
-fn who_sent_to_a_port_of_the_node_too_early_reaches_the_pod_that_takes_it() {
+fn early_udp_flow_reaches_a_new_host_port() {
     let node = Node::new(2);
     serve_datagrams(&node.pods[1], "pod");
     let mut dataplane = node.open();
@@ -248,7 +248,7 @@ fn who_sent_to_a_port_of_the_node_too_early_reaches_the_pod_that_takes_it() {
 }
 
 #[test]
-fn connections_to_a_pod_that_is_gone_are_reset_and_new_ones_refused() {
+fn connections_to_deleted_pod_are_reset_or_rejected() {
     let node = Node::new(2);
     let listener = node.pods[1].run(|| TcpListener::bind((pod_address(3), 8080)).expect("listen"));
     let mut dataplane = node.open();
@@ -263,7 +263,7 @@ fn connections_to_a_pod_that_is_gone_are_reset_and_new_ones_refused() {
     let mut streams: Vec<_> =
         clients.into_iter().flat_map(|from| targets.map(|to| connect(from, to))).collect();
     let held: Vec<_> = streams.iter().map(|_| listener.accept().expect("accepted")).collect();
-    // The pod takes its end with it, without a word.
+    // The pod disappears without closing the connection.
     node.namespace
         .run(|| dataplane.detach_pod(&link_name(&uid(3)), &[pod_address(3).into()]))
         .expect("gone");
@@ -280,7 +280,7 @@ fn connections_to_a_pod_that_is_gone_are_reset_and_new_ones_refused() {
 }
 
 #[test]
-fn a_restarted_node_finds_everything_as_it_was() {
+fn restart_preserves_kernel_state() {
     let node = Node::new(2);
     node.pods[1].serve(8080, "second");
     let mut first = node.open();
@@ -290,7 +290,7 @@ fn a_restarted_node_finds_everything_as_it_was() {
     drop(first);
     let mut second = node.open();
     assert_eq!(node.pods[0].ask(SERVICE, 81).expect("an answer").0, "second");
-    // What went meanwhile goes when it is first told.
+    // The first update removes entries that were deleted during the restart.
     second.apply_services(&table(&[3])).expect("apply");
     assert_eq!(node.pods[0].ask(SERVICE, 80).expect("an answer").0, "second");
     assert!(node.pods[0].ask(SERVICE, 81).is_err());
@@ -299,7 +299,7 @@ fn a_restarted_node_finds_everything_as_it_was() {
 }
 
 #[test]
-fn a_service_can_go_and_come_back() {
+fn service_can_be_deleted_and_recreated() {
     let node = Node::new(2);
     node.pods[1].serve(8080, "second");
     let mut dataplane = node.open();
@@ -312,7 +312,7 @@ fn a_service_can_go_and_come_back() {
 }
 
 #[test]
-fn a_detached_pod_is_gone_and_detaching_twice_is_no_error() {
+fn detach_removes_the_pod_and_is_idempotent() {
     let node = Node::new(1);
     let mut dataplane = node.open();
     let name = link_name(&uid(2));

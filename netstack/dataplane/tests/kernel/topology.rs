@@ -1,11 +1,11 @@
-//! Two nodes with both families, and somebody outside.
+//! Test topology with two dual-stack nodes and an external host.
 //!
 //! ```text
 //!  outside 192.0.2.9 ── 192.0.2.1 near 198.18.0.1 ── 198.18.0.2 far
 //!                                  └ pods 10.244.0.2 …           └ pod 10.244.1.2
 //! ```
 //!
-//! Addresses are written in IPv4; those of IPv6 are `fd00::` and the same four bytes.
+//! Each IPv6 address is `fd00::` followed by the four bytes of the IPv4 address.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -25,12 +25,12 @@ use crate::namespace::{Namespace, route_packets, write_setting};
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 pub(crate) const OUTSIDE: [u8; 4] = [192, 0, 2, 9];
 pub(crate) const NODE: [u8; 4] = [192, 0, 2, 1];
-/// The near node's own address among its pods.
+/// The near node's own address in its pod CIDR.
 pub(crate) const AMONG_PODS: [u8; 4] = [10, 244, 0, 1];
 pub(crate) const FAR_POD: [u8; 4] = [10, 244, 1, 2];
 pub(crate) const CLUSTER_IP: [u8; 4] = [10, 96, 0, 50];
 pub(crate) const BALANCER: [u8; 4] = [203, 0, 113, 1];
-/// Where all pods answer with their number, the far one with `far`.
+/// The port on which each pod replies with its number, or `far` for the remote pod.
 pub(crate) const PORT: u16 = 8080;
 const NAMES: [&str; 11] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10"];
 
@@ -69,7 +69,7 @@ pub(crate) fn config(family: Family, part: u8) -> FamilyConfig {
     }
 }
 
-/// Whether a connection is neither taken nor refused. The kernel does either before `connect` returns.
+/// Returns whether a connection attempt is silently dropped. The kernel accepts or rejects before `connect` returns.
 pub(crate) fn gets_no_answer(client: &Namespace, to: ServiceAddress) -> bool {
     let connect = || {
         TcpStream::connect_timeout(
@@ -80,13 +80,12 @@ pub(crate) fn gets_no_answer(client: &Namespace, to: ServiceAddress) -> bool {
     client.run(connect).is_err_and(|error| error.kind() == ErrorKind::TimedOut)
 }
 
-/// See the module.
 pub(crate) struct Topology {
     pub(crate) outside: Namespace,
     pub(crate) near: Namespace,
     pub(crate) pods: Vec<Namespace>,
     pub(crate) far_pod: Namespace,
-    /// The near node's.
+    /// The near node's dataplane.
     pub(crate) dataplane: Dataplane,
     _far: Namespace,
 }
@@ -119,7 +118,7 @@ impl Topology {
 
 fn open(node: &Namespace, part: u8) -> Dataplane {
     node.run(|| {
-        // Not every kernel that tests run on has dummies; any link of the right name will do.
+        // Some test kernels lack dummy interfaces; any interface of the right name works.
         let own = File::open("/proc/thread-self/ns/net").expect("this namespace");
         let mut netlink = Netlink::open().expect("rtnetlink");
         netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
@@ -130,7 +129,7 @@ fn open(node: &Namespace, part: u8) -> Dataplane {
     })
 }
 
-/// Whatever waited for an address of IPv6 to be found unique would wait for longer than any test.
+/// Makes IPv6 duplicate address detection outlast the test, to expose code that depends on it.
 fn never_end_checks() {
     write_setting("ipv6/conf/default/dad_transmits", "200");
 }
@@ -166,7 +165,7 @@ fn cable(name: &str, ends: [(&Namespace, [u8; 4]); 2]) {
     }
 }
 
-/// To a network of 256 addresses, or to everywhere.
+/// Adds a route to a network of 256 addresses, or a default route.
 fn route(machine: &Namespace, network: Option<[u8; 4]>, (link, gateway): (&str, [u8; 4])) {
     for family in FAMILIES {
         let gateway = at(family, gateway);

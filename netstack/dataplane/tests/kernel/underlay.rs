@@ -1,4 +1,4 @@
-//! Two nodes on a cable of either family, whose overlay carries both. Their own addresses among the pods' stand for pods.
+//! Kernel tests of a dual-stack overlay on an IPv4 or IPv6 underlay. The nodes' own pod addresses act as pods.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -10,7 +10,7 @@ use podium_link::netlink::Netlink;
 use crate::namespace::{LIMIT, Namespace, cidr};
 use crate::overlay::{Mode, key, modes};
 
-/// That of a node on the cable, by its number.
+/// Maps a node number to its underlay address.
 type Address = fn(u8) -> Cidr;
 
 const IPV4: Address = |number| cidr(&format!("10.77.0.{number}/24"));
@@ -19,7 +19,7 @@ const IPV6: Address = |number| cidr(&format!("fd77::{number}/64"));
 struct Node {
     number: u8,
     mode: Mode,
-    /// What the cable has; the first carries the tunnel.
+    /// The underlay's IP families; the first carries the tunnel.
     cable: &'static [Address],
     namespace: Namespace,
     overlay: Overlay,
@@ -83,7 +83,7 @@ impl Node {
         self.apply_to(self.peer())
     }
 
-    /// Whom the other node sees as the sender of a datagram, by one of its own addresses.
+    /// Sends a datagram to the other node's pod address and returns the source address it saw.
     fn send(&self, to: &Self, family: usize) -> IpAddr {
         let address = own_addresses(to.number)[family].address;
         let receiver = to.namespace.run(|| UdpSocket::bind((address, 0))).expect("a port");
@@ -97,7 +97,7 @@ impl Node {
 }
 
 #[test]
-fn ipv6_is_added_to_an_overlay_that_either_family_carries() {
+fn ipv6_can_be_added_on_either_underlay_family() {
     let cables: [&[Address]; 2] = [&[IPV4, IPV6], &[IPV6, IPV4]];
     for (mode, cable) in modes().into_iter().flat_map(|mode| cables.map(|cable| (mode, cable))) {
         let mut nodes = pair(mode, cable);
@@ -115,7 +115,7 @@ fn ipv6_is_added_to_an_overlay_that_either_family_carries() {
 }
 
 #[test]
-fn a_limit_that_was_found_makes_packets_smaller_but_not_too_small_for_ipv6() {
+fn path_mtu_lowers_mtu_but_not_below_ipv6_minimum() {
     let [mut node, _other] = pair(Mode::Vxlan, &[IPV4]);
     node.overlay.add_ipv6(cidr("fd00::/64"));
     for (limit_bytes, mtu) in
@@ -127,7 +127,7 @@ fn a_limit_that_was_found_makes_packets_smaller_but_not_too_small_for_ipv6() {
 }
 
 #[test]
-fn where_a_peer_behind_nat_has_called_from_outlasts_a_restart() {
+fn learned_nat_endpoint_survives_restart() {
     for mode in modes().into_iter().filter(|mode| *mode == Mode::WireGuard) {
         let [mut voter, mut hidden] = pair(mode, &[IPV4]);
         let unreachable = SocketAddr::from(([192, 168, 0, 2], 51820));
@@ -136,7 +136,7 @@ fn where_a_peer_behind_nat_has_called_from_outlasts_a_restart() {
         hidden.overlay.set_underlay(Underlay { limit_bytes: None, behind_nat: true });
         hidden.apply();
         assert_eq!(hidden.apply().changed, 0);
-        // The hidden one has sent nothing but what keeps its tunnel open.
+        // The node behind NAT has sent only keepalives.
         assert_eq!(voter.send(&hidden, 0), own_addresses(1)[0].address);
         voter.overlay = voter.namespace.run(|| open(1, mode));
         assert_eq!(voter.apply_to(roaming).changed, 0);

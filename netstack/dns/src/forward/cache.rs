@@ -1,7 +1,7 @@
-//! What upstreams have said, for as long as it may be said again: pure.
+//! I/O-free cache of upstream DNS responses.
 //!
-//! Answers are kept as they came, so their size is known, and each only for its own question: none can say anything of another name.
-//! There are two generations. When the young one is full it becomes the old one, and what nobody has asked for since is gone.
+//! Responses are stored in wire format, so their size is known, and only under their own query, so one cannot poison another name. Eviction
+//! uses two generations: when the young one is full it replaces the old one, which drops entries unused since the last rotation.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use hickory_resolver::proto::rr::RData;
 use super::CacheKey;
 use crate::wire::Reply;
 
-/// Of each generation: some 1,300 usual answers.
+/// The capacity of each generation: about 1,300 typical responses.
 const GENERATION_BYTES: usize = 512 * 1024;
-/// What an entry takes beside its answer and its name, with the map's spare room.
+/// The overhead per entry beyond its response and name, including spare map capacity.
 const ENTRY_BYTES: usize = 256;
-/// A few of the largest would push all others out.
+/// The largest cached response. A few very large ones would evict all others.
 const ANSWER_BYTES_MAX: usize = 8192;
-/// Whatever an answer says: a mistake at an upstream is over this long after it was mended.
+/// The TTL cap, which limits how long a wrong upstream response persists.
 const LIFE_MAX_SECONDS: u32 = 30;
-/// The least that RFC 9520 asks for: who asks again at once does not load a server that fails.
+/// The caching time for failures, the minimum of RFC 9520. It shields a failing server from immediate retries.
 const FAILURE_SECONDS: u32 = 1;
 
-/// An upstream's message; by default, that there was none.
+/// An upstream's response. The default value means that none arrived.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedResponse {
     message: Option<Arc<[u8]>>,
@@ -39,14 +39,14 @@ impl Default for CachedResponse {
 }
 
 impl CachedResponse {
-    /// `message` is what `bytes` say.
+    /// `message` must be the parsed form of `bytes`.
     pub(super) fn new(bytes: &[u8], message: &Message) -> Self {
         let code = match message.metadata.response_code {
             code @ (ResponseCode::NoError | ResponseCode::NXDomain) => code,
             code @ ResponseCode::Refused => return Self { code, ..Self::default() },
             _ => return Self::default(),
         };
-        // That something is not there holds as long as the zone says, and not at all if it does not (RFC 2308, 5).
+        // Negative responses are cached for the SOA minimum, and not at all without an SOA (RFC 2308, 5).
         let absence = message.authorities.iter().find_map(|record| match &record.data {
             RData::SOA(authority) => Some(authority.minimum),
             _ => None,
@@ -58,12 +58,12 @@ impl CachedResponse {
         Self { message: Some(bytes.into()), code, life_seconds }
     }
 
-    /// Whether it says something of the name, so that nobody else need be asked.
+    /// Returns whether the response is conclusive, so that no other upstream need be queried.
     pub(super) fn is_answer(&self) -> bool {
         self.message.is_some()
     }
 
-    /// What it says so long after it came.
+    /// Builds a reply with TTLs reduced by `age`.
     pub(super) fn reply(&self, age: Duration) -> Reply {
         let message = self.message.as_deref().and_then(|bytes| Message::from_vec(bytes).ok());
         let Some(Message { metadata, mut answers, mut authorities, mut additionals, .. }) = message
@@ -82,7 +82,6 @@ impl CachedResponse {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Cache {
     young: HashMap<CacheKey, (CachedResponse, Instant)>,
@@ -91,7 +90,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// What was said, and how long ago.
+    /// Returns a cached response and its age.
     pub(super) fn get(
         &mut self,
         key: &CacheKey,
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_kept_as_long_as_it_says_and_no_longer_than_half_a_minute() {
+    fn entries_expire_at_their_ttl_capped_at_30_seconds() {
         for (said, seconds) in [
             (said(ResponseCode::NoError, Some(7), None), 7),
             (said(ResponseCode::NoError, Some(86_400), None), 30),
@@ -164,13 +163,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_again_is_older() {
+    fn cached_reply_has_reduced_ttl() {
         let reply = said(ResponseCode::NoError, Some(60), None).reply(Duration::from_secs(20));
         assert_eq!(reply.answers[0].ttl, 40);
     }
 
     #[test]
-    fn a_flood_of_names_is_bounded_and_leaves_those_that_are_asked_for() {
+    fn flood_is_bounded_and_keeps_recently_used_entries() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         let said = said(ResponseCode::NoError, Some(60), None);
         for number in 0..6000 {

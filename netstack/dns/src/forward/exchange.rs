@@ -1,7 +1,7 @@
-//! One question to one server: by UDP, and by TCP if the answer is cut.
+//! A single DNS exchange with an upstream: over UDP, then over TCP if the response is truncated.
 //!
-//! Each has a socket of its own, so a forger has to guess the port beside the id (RFC 5452); and the kernel tells at once when nothing
-//! listens there. What does not repeat the question is not heard. The caller limits the time.
+//! Each exchange uses its own socket, so an attacker must guess the port as well as the ID (RFC 5452), and a closed port fails immediately.
+//! Responses that do not match the query are ignored. The caller applies the timeout.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,12 +16,12 @@ use super::CacheKey;
 use super::cache::CachedResponse;
 use crate::wire;
 
-/// Some servers send more than they were told to.
+/// Some servers exceed the advertised UDP payload size.
 const DATAGRAM_BYTES_MAX: usize = 4096;
-/// Answers by TCP are rare, and each may have 64 KiB.
+/// Limits concurrent TCP exchanges, which are rare and may need 64 KiB each.
 static STREAMS: Semaphore = Semaphore::const_new(16);
 
-/// `recursive`: whether the server is to ask others.
+/// Sends one query. `recursive` sets the RD flag.
 pub(super) async fn ask(
     server: SocketAddr,
     key: &CacheKey,
@@ -35,12 +35,12 @@ pub(super) async fn ask(
     question.edns = Some(wire::edns(key.signatures.0));
     let (mut header, mut answer) = by_datagram(server, &question).await?;
     if header.metadata.response_code == ResponseCode::FormErr {
-        // It is older than EDNS (RFC 6891, 7).
+        // The server does not support EDNS (RFC 6891, 7).
         question.edns = None;
         (header, answer) = by_datagram(server, &question).await?;
     }
     if header.metadata.truncation {
-        // One that refuses the connection has answered all the same.
+        // A server that refuses TCP still counts as responsive.
         answer = by_stream(server, &question).await.unwrap_or_default();
     }
     Ok(Message::from_vec(&answer).map(|it| CachedResponse::new(&answer, &it)).unwrap_or_default())
@@ -73,13 +73,13 @@ async fn by_stream(server: SocketAddr, question: &Message) -> io::Result<Vec<u8>
     Ok(answer)
 }
 
-/// The header of a message that is the answer to this question.
+/// Returns the header if the message is the response to this query.
 fn answers(message: &[u8], question: &Message) -> Option<Header> {
     let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
     let is_repeated = match (header.counts.queries, header.metadata.response_code) {
         (0, ResponseCode::NoError | ResponseCode::NXDomain) => false,
-        // Who refuses need not have read it.
+        // An error response may omit the question section.
         (0, _) => true,
         _ => Query::read(&mut decoder).ok().as_ref() == question.queries.first(),
     };

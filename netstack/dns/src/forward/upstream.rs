@@ -1,13 +1,13 @@
-//! One name server of one domain, and whether it is worth asking.
+//! Health tracking and loop detection for one upstream DNS server of one domain.
 //!
 //! ```text
-//!  trusted ── is late with an answer ──► doubted ── two rounds of probes unanswered ──► silent
-//!     ▲       asked in its order         asked last └─ a probe comes back to us ──────► loops     neither is asked
-//!     └───────────────────────── a round of probes is answered, and none comes back ──────┘
+//!  healthy ── responds late ──► suspect ── two probe rounds unanswered ──► down
+//!     ▲                         queried last └─ a probe returns to us ───► looping     neither is queried
+//!     └────────────── a probe round is answered, and no probe returns ───────┘
 //! ```
 //!
-//! One slow name says nothing of a server, or a tenant could silence it for all; so probes decide, and no pod waits for them. A server
-//! that is trusted gets none.
+//! Only background probes mark a server down; otherwise a tenant could disable it for all pods by querying a slow name. Healthy servers are
+//! not probed.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
@@ -21,20 +21,20 @@ use super::{CacheKey, exchange, lock};
 use crate::stats::Upstream;
 use crate::wire;
 
-/// A server answers the first probe of a round from its memory.
+/// The probe timeout. A server can answer the first probe of a round without recursion.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
-/// Between two rounds. A server that is back is found soon, and one that is late for all names is first no more often.
+/// The delay between probe rounds. It bounds both the time to notice recovery and how often a slow server regains first place.
 const PAUSE: Duration = Duration::from_secs(1);
-/// One may have been lost, or this machine may have stood still.
+/// Failed rounds before a server is marked down. A single failure may be packet loss or a local stall.
 const ROUNDS_TO_SILENCE: u32 = 2;
 
-/// See the module.
+/// An upstream DNS server and its health state.
 #[derive(Debug)]
 pub(crate) struct UpstreamServer {
     pub(crate) address: SocketAddr,
-    /// Empty for all names.
+    /// The stub domain; empty for a default upstream.
     domain: String,
-    /// A name of the domain that nobody else asks for.
+    /// A unique name in the domain, used to detect forwarding loops.
     marker: String,
     state: Mutex<State>,
 }
@@ -43,21 +43,21 @@ pub(crate) struct UpstreamServer {
 struct State {
     asked: u64,
     answered: u64,
-    /// How many of those that were asked may still be answered.
+    /// The number of queries in flight.
     open: u64,
-    /// Since when it is probed.
+    /// The time at which the server became suspect.
     doubted_since: Option<Instant>,
-    /// How many rounds have ended since it was last heard.
+    /// Probe rounds completed since the last response.
     rounds_unheard: u32,
     silent_since: Option<Instant>,
     loops: bool,
-    /// Whether the marker has come back in this round.
+    /// True if the loop marker returned in this round.
     came_back: bool,
-    /// What a pod would have asked it. Some servers answer nothing but the names that they are there for.
+    /// A pod's recent query, reused as a probe because some servers answer only for their own names.
     wanted: Option<CacheKey>,
 }
 
-/// Counts a question as open for as long as somebody waits for it.
+/// Counts a query as in flight until dropped.
 struct InFlightGuard<'a>(&'a UpstreamServer);
 
 impl Drop for InFlightGuard<'_> {
@@ -67,7 +67,7 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// Whom to ask for this, the first one first.
+/// The usable upstreams for a query, in order of preference.
 pub(super) fn in_order(
     remotes: &[Arc<UpstreamServer>],
     key: &CacheKey,
@@ -78,7 +78,7 @@ pub(super) fn in_order(
         if state.silent_since.is_some() {
             state.wanted = Some(key.clone());
         } else if !state.loops {
-            // Of those that are doubted, one that has been heard since comes first.
+            // Among suspect servers, prefer those that responded more recently.
             let rank = (state.doubted_since.is_some(), state.rounds_unheard);
             ranked.push((rank, Arc::clone(remote)));
         }
@@ -107,7 +107,7 @@ impl UpstreamServer {
         }
     }
 
-    /// `None`: it has said nothing in time.
+    /// Queries the server. Returns `None` on timeout.
     pub(super) async fn ask(
         &self,
         key: &CacheKey,
@@ -127,30 +127,30 @@ impl UpstreamServer {
             state.answered = state.answered.saturating_add(1);
             state.rounds_unheard = 0;
             if state.silent_since.take().is_some() {
-                tracing::info!(server = %self.address, "a name server answers again");
+                tracing::info!(server = %self.address, "upstream DNS server recovered");
             }
         }
         drop(open);
         Some(said)
     }
 
-    /// Whether a question for this name is a probe of ours, which the server has handed back.
+    /// Returns whether a query for `name` is our own loop probe, forwarded back by the server.
     pub(super) fn comes_back(&self, name: &str) -> bool {
         if name != self.marker {
             return false;
         }
         let mut state = lock(&self.state);
-        // Only probes end a loop, so none begins without them.
+        // Only probing clears the loop state, so set it only while probing.
         if state.doubted_since.is_some() {
             state.came_back = true;
             if !std::mem::replace(&mut state.loops, true) {
-                tracing::warn!(server = %self.address, "a name server asks the cluster what it is asked; it is left out");
+                tracing::warn!(server = %self.address, "upstream DNS server forwards queries back to the cluster; skipping it");
             }
         }
         true
     }
 
-    /// It is late: others are asked first, until it has shown that it is well.
+    /// Marks a slow server as suspect, so that others are queried first until it passes a probe round.
     pub(super) fn doubt(self: &Arc<Self>) {
         let mut state = lock(&self.state);
         if state.doubted_since.is_none() {
@@ -159,7 +159,7 @@ impl UpstreamServer {
         }
     }
 
-    /// One round: a question that any server answers or refuses at once, the marker, and what a pod has wanted.
+    /// Runs one probe round: a query that any server answers or refuses immediately, the loop marker, and a pod's recent query.
     async fn probe(&self) {
         let wanted = {
             let mut state = lock(&self.state);
@@ -184,12 +184,12 @@ impl UpstreamServer {
         state.loops = state.came_back;
         if state.rounds_unheard >= ROUNDS_TO_SILENCE && state.silent_since.is_none() {
             state.silent_since = state.doubted_since;
-            tracing::warn!(server = %self.address, "a name server is silent");
+            tracing::warn!(server = %self.address, "upstream DNS server is not responding");
         }
     }
 }
 
-/// Probes until the server is well, or nobody's upstream any more.
+/// Probes until the server recovers or is removed from the configuration.
 async fn watch(remote: Weak<UpstreamServer>) {
     while let Some(remote) = remote.upgrade() {
         remote.probe().await;

@@ -1,4 +1,4 @@
-//! Messages in, messages out; without sockets.
+//! Resolver tests on encoded messages, without sockets.
 
 use hickory_resolver::proto::op::{Message, MessageType, OpCode, Query};
 use hickory_resolver::proto::rr::DNSClass;
@@ -66,14 +66,14 @@ fn texts(records: &[Record]) -> Vec<String> {
 }
 
 #[test]
-fn an_answer_spells_the_name_as_it_was_asked() {
+fn response_preserves_the_case_of_the_query() {
     let answer = ask("WEB.a.Svc.cluster.LOCAL.", RecordType::A);
     assert!(answer.metadata.authoritative && answer.metadata.recursion_available);
     assert_eq!(texts(&answer.answers), ["WEB.a.Svc.cluster.LOCAL. 5 10.96.0.7"]);
 }
 
 #[test]
-fn what_is_not_there_says_for_how_long() {
+fn negative_response_includes_soa() {
     let data = "5 ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5";
     for (name, kind, code, apex) in [
         ("nobody", RecordType::A, ResponseCode::NXDomain, "cluster.local"),
@@ -91,7 +91,7 @@ fn what_is_not_there_says_for_how_long() {
 }
 
 #[test]
-fn aliases_are_followed_but_not_in_circles() {
+fn cnames_are_followed_and_loops_are_cut() {
     let alias = "to-web.a.svc.cluster.local. 5 web.a.svc.cluster.local.";
     let address = "web.a.svc.cluster.local. 5 10.96.0.7";
     assert_eq!(texts(&ask("to-web", RecordType::A).answers), [alias, address]);
@@ -100,7 +100,7 @@ fn aliases_are_followed_but_not_in_circles() {
 }
 
 #[test]
-fn a_port_comes_with_the_address_of_its_server() {
+fn srv_response_includes_target_address() {
     let answer = ask("_web._tcp.web", RecordType::SRV);
     let server = "_web._tcp.web.a.svc.cluster.local. 5 0 100 80 web.a.svc.cluster.local.";
     assert_eq!(texts(&answer.answers), [server]);
@@ -108,7 +108,7 @@ fn a_port_comes_with_the_address_of_its_server() {
 }
 
 #[test]
-fn a_long_answer_is_cut_to_what_the_asker_takes_and_says_so() {
+fn oversized_response_is_truncated_and_flagged() {
     for (name, kind) in [("many", RecordType::A), ("_web._tcp.many", RecordType::SRV)] {
         let mut question = question(name, kind);
         let (whole, _) = ask_by(&question, Transport::Tcp);
@@ -124,7 +124,7 @@ fn a_long_answer_is_cut_to_what_the_asker_takes_and_says_so() {
 }
 
 #[test]
-fn each_pod_of_a_headless_service_is_first_in_its_turn() {
+fn headless_service_addresses_rotate() {
     let (names, mut question) = (names(), question("many", RecordType::A));
     let first = |id| {
         question.metadata.id = id;
@@ -136,7 +136,7 @@ fn each_pod_of_a_headless_service_is_first_in_its_turn() {
 }
 
 #[test]
-fn what_is_no_question_for_a_name_is_told_so_and_an_answer_is_not_answered() {
+fn invalid_queries_get_errors_and_responses_are_ignored() {
     let code = |change: fn(&mut Message)| {
         let mut question = question("web", RecordType::A);
         change(&mut question);
@@ -154,7 +154,7 @@ fn what_is_no_question_for_a_name_is_told_so_and_an_answer_is_not_answered() {
 }
 
 #[test]
-fn a_dot_in_a_label_is_not_the_end_of_one() {
+fn dot_inside_a_label_is_not_a_separator() {
     let mut question = question("web", RecordType::A);
     let labels = ["web.a", "svc", "cluster", "local"].map(str::as_bytes);
     question.queries[0].name = Name::from_labels(labels).expect("a name");
@@ -173,7 +173,7 @@ fn answers_are_counted() {
 }
 
 #[test]
-fn whatever_is_made_of_a_question_its_answer_can_be_read() {
+fn mutated_queries_yield_parsable_responses() {
     let names = names();
     let mut question = question("_web._tcp.web", RecordType::SRV);
     question.edns = Some(wire::edns(true));

@@ -1,4 +1,4 @@
-//! The names under which addresses have PTR records (RFC 1035, 3.5; RFC 3596, 2.5).
+//! Reverse DNS names for PTR lookups (RFC 1035, 3.5; RFC 3596, 2.5).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,12 +7,12 @@ use super::below;
 const V4: &str = "in-addr.arpa";
 const V6: &str = "ip6.arpa";
 
-/// Which of the two trees a name is in.
+/// The reverse zone that contains the name, if any.
 pub(super) fn apex(name: &str) -> Option<&'static str> {
     [V4, V6].into_iter().find(|apex| below(name, apex).is_some())
 }
 
-/// The address that a name is of; `None` if it is not of a whole one.
+/// Parses a reverse name. Returns `None` unless it encodes a complete address.
 pub(super) fn address(name: &str) -> Option<IpAddr> {
     if let Some(backwards) = below(name, V4) {
         let backwards: Ipv4Addr = backwards.parse().ok()?;
@@ -27,7 +27,6 @@ pub(super) fn address(name: &str) -> Option<IpAddr> {
     (count == 32).then(|| Ipv6Addr::from_bits(bits).into())
 }
 
-/// Whether an address is of a network.
 pub(super) fn contains((network, prefix_length): (IpAddr, u8), address: IpAddr) -> bool {
     let alike = match (network, address) {
         (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),

@@ -1,44 +1,39 @@
-//! One service, and the names at and below its own.
+//! The DNS records of one Service and its endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{Answer, QueryType, RecordData, addresses, owned, plain, sorted};
 
-/// A service, as far as names are concerned. All its names are lower case, as the API has them.
+/// The fields of a Service that determine its DNS records. Names are lower case, as in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
-    /// What its name stands for.
     pub kind: ServiceKind,
-    /// Its named and unnamed ports.
     pub ports: Vec<Port>,
-    /// Its pods. Only ready ones belong here, unless the service publishes all.
+    /// The ready endpoints, or all endpoints with `publishNotReadyAddresses`.
     pub backends: Vec<Backend>,
 }
 
-/// What a service's name stands for.
+/// The target to which a Service's name resolves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceKind {
-    /// Virtual addresses.
+    /// The cluster IPs.
     Cluster(Vec<IpAddr>),
-    /// The pods themselves.
+    /// The endpoint addresses.
     Headless,
-    /// Another name.
+    /// The CNAME target of an ExternalName Service.
     External(String),
 }
 
-/// A pod behind a service; one with an address of each family is two.
+/// One endpoint address of a Service. A dual-stack pod has two.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backend {
-    /// Its name under the service's; made from the address if it has none.
+    /// The endpoint's label under the Service's name; derived from the address if `None`.
     pub hostname: Option<String>,
-    /// Its address.
     pub address: IpAddr,
-    /// Where it listens for the service's ports.
+    /// The endpoint's target ports.
     pub ports: Arc<[Port]>,
 }
 
@@ -49,11 +44,10 @@ pub struct Port {
     pub name: String,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: &'static str,
-    /// The number.
     pub port: u16,
 }
 
-/// A service, ready to be asked.
+/// A Service indexed for lookups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     Alias(String),
@@ -63,16 +57,16 @@ pub(super) enum Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hosts {
     is_headless: bool,
-    /// What the service's own name stands for, sorted.
+    /// The sorted addresses of the Service's own name.
     addresses: Box<[IpAddr]>,
-    /// Those that have SRV records: the service's, or if it is headless those of any of its pods.
+    /// The ports with SRV records: those of the Service or, if it is headless, of its endpoints.
     ports: Box<[Port]>,
-    /// Sorted: those of one hostname lie together, and those without any by their addresses.
+    /// Sorted by hostname, then by address.
     backends: Box<[Backend]>,
 }
 
 impl Entry {
-    /// `None`: it has no name, as a headless service without a ready pod.
+    /// Returns `None` for a Service without records, such as a headless one with no ready endpoint.
     pub(super) fn of(service: Service) -> Option<Self> {
         let Service { kind, mut ports, mut backends, .. } = service;
         backends.sort_unstable();
@@ -99,7 +93,7 @@ impl Entry {
         }))
     }
 
-    /// What its addresses are called, if it is called `key`.
+    /// The PTR entries of the Service named `key`.
     pub(super) fn pointers(&self, key: &str) -> Vec<(IpAddr, Box<str>)> {
         let Self::Hosts(hosts) = self else { return Vec::new() };
         let named = hosts.backends.iter().filter(|it| hosts.is_headless || it.hostname.is_some());
@@ -108,7 +102,7 @@ impl Entry {
         own.map(|address| (*address, key.into())).chain(pods).collect()
     }
 
-    /// Answers for the name `before.base`; `base` is the service's whole name.
+    /// Looks up `before.base`, where `base` is the Service's fully qualified name.
     pub(super) fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
         match self {
             Self::Alias(_) if !before.is_empty() => Answer::NoSuchName,
@@ -125,7 +119,7 @@ impl Hosts {
     fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
         if before.is_empty() {
             return match kind {
-                // Not of the specification; but clients that look for their peers ask so.
+                // Not in the specification, but clients use this query for peer discovery.
                 QueryType::Servers(most) => self.servers(|_| true, base, most),
                 _ => addresses(&self.addresses, kind),
             };
@@ -149,7 +143,7 @@ impl Hosts {
         }
     }
 
-    /// The pods that have this label as their name.
+    /// The endpoints whose DNS label is `label`.
     fn called(&self, label: &str) -> &[Backend] {
         let named = self.equal(|it| it.hostname.as_deref().cmp(&Some(label)));
         match undashed(label) {
@@ -198,7 +192,7 @@ impl Backend {
     }
 }
 
-/// The ports of these pods. Those of one slice share a list, which comes once.
+/// The ports of these endpoints. The list shared within an EndpointSlice is visited once.
 fn ports_of(backends: &[Backend]) -> impl Iterator<Item = &Port> {
     let mut lists: Vec<&Arc<[Port]>> = backends.iter().map(|it| &it.ports).collect();
     lists.sort_unstable_by_key(|list| Arc::as_ptr(list).cast::<Port>());
@@ -206,7 +200,7 @@ fn ports_of(backends: &[Backend]) -> impl Iterator<Item = &Port> {
     lists.into_iter().flat_map(|list| list.iter())
 }
 
-/// One record for each number among the ports, and no more than `most`.
+/// Builds one SRV record per distinct port number, up to `most`.
 fn servers<'a>(
     ports: impl Iterator<Item = &'a Port>,
     target: &str,
@@ -232,7 +226,7 @@ fn dashed(address: IpAddr) -> String {
     format!("{}{label}{}", zero(label.starts_with('-')), zero(label.ends_with('-')))
 }
 
-/// The address that a label spells.
+/// Parses a dashed label as an address.
 pub(super) fn undashed(label: &str) -> Option<IpAddr> {
     if !label.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit()) {
         return None;
@@ -262,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_servers_are_made_than_fit_and_they_share_their_addresses() {
+    fn srv_records_are_limited_and_share_addresses() {
         let records = servers(ports(100).iter(), "db", &[IpAddr::from([10, 0, 0, 1])], 2);
         let [
             RecordData::Server { addresses: one, .. },

@@ -58,7 +58,7 @@ fn server(port: u16, target: &str, addresses: &[IpAddr]) -> RecordData {
 }
 
 #[test]
-fn a_service_has_its_address_port_and_way_back() {
+fn service_has_a_srv_and_ptr_records() {
     let zone = zone(&[redis()]);
     assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
     assert_eq!(zone.lookup(REDIS, QueryType::V6), Answer::NoData);
@@ -69,7 +69,7 @@ fn a_service_has_its_address_port_and_way_back() {
 }
 
 #[test]
-fn addresses_of_both_families_have_their_records() {
+fn dual_stack_service_has_records_for_both_families() {
     let both = Service { kind: ServiceKind::Cluster(vec![v6(0x1a), v4(7)]), ..redis() };
     let pods = vec![backend(v6(0), None), backend(v6(1), Some("a")), backend(v4(1), Some("a"))];
     let zone = zone(&[both, headless(pods)]);
@@ -87,7 +87,7 @@ fn addresses_of_both_families_have_their_records() {
 }
 
 #[test]
-fn names_that_are_not_there_differ_from_names_without_records_and_from_other_domains() {
+fn lookup_distinguishes_nxdomain_nodata_and_external() {
     let zone = zone(&[redis(), headless(Vec::new())]);
     let ask = |name: &str| zone.lookup(&format!("{name}cluster.local"), QueryType::V4);
     for absent in [
@@ -124,7 +124,7 @@ fn names_that_are_not_there_differ_from_names_without_records_and_from_other_dom
 }
 
 #[test]
-fn a_headless_service_is_its_pods() {
+fn headless_service_resolves_to_endpoints() {
     let zone = zone(&[headless(vec![backend(v4(1), Some("db-0")), backend(v4(2), None)])]);
     let (named, unnamed) = (format!("db-0.{DB}"), format!("10-96-0-2.{DB}"));
     assert_eq!(zone.lookup(DB, QueryType::V4), found(&[v4(1), v4(2)]));
@@ -140,14 +140,14 @@ fn a_headless_service_is_its_pods() {
 }
 
 #[test]
-fn pods_have_names_under_a_service_with_an_address_too() {
+fn cluster_ip_service_has_endpoint_hostnames() {
     let zone = zone(&[Service { backends: vec![backend(v4(1), Some("r-0"))], ..redis() }]);
     assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
     assert_eq!(zone.lookup(&format!("r-0.{REDIS}"), QueryType::V4), found(&[v4(1)]));
 }
 
 #[test]
-fn an_external_service_is_an_alias_whatever_is_asked() {
+fn external_name_is_a_cname_for_every_query_type() {
     let zone =
         zone(&[Service { kind: ServiceKind::External("Example.org.".to_owned()), ..redis() }]);
     for kind in [QueryType::V4, QueryType::V6, SRV] {
@@ -156,7 +156,7 @@ fn an_external_service_is_an_alias_whatever_is_asked() {
 }
 
 #[test]
-fn pods_have_names_made_of_their_addresses() {
+fn dashed_pod_names_resolve() {
     let zone = zone(&[]);
     assert_eq!(zone.lookup("10-96-0-9.default.pod.cluster.local", QueryType::V4), found(&[v4(9)]));
     for wrong in ["x.default", "10-96-0.default", "10-96-0-9.a.default"] {
@@ -166,7 +166,7 @@ fn pods_have_names_made_of_their_addresses() {
 }
 
 #[test]
-fn nobody_else_is_asked_what_an_address_of_the_cluster_is_called() {
+fn reverse_lookups_in_cluster_cidrs_are_not_forwarded() {
     let mut zone = zone(&[]);
     zone.set_ranges(vec![(v4(0), 24)]);
     assert_eq!(zone.lookup("255.0.96.10.in-addr.arpa", QueryType::Pointer), Answer::NoSuchName);
@@ -174,7 +174,7 @@ fn nobody_else_is_asked_what_an_address_of_the_cluster_is_called() {
 }
 
 #[test]
-fn the_zone_says_which_schema_it_follows_and_who_serves_it() {
+fn zone_publishes_schema_version_and_nameserver() {
     let zone = zone(&[]);
     let version = Answer::Records(vec![RecordData::Text("1.1.0")]);
     assert_eq!(zone.lookup("dns-version.cluster.local", QueryType::Text), version);
@@ -184,7 +184,7 @@ fn the_zone_says_which_schema_it_follows_and_who_serves_it() {
 }
 
 #[test]
-fn a_zone_that_has_not_heard_everything_denies_nothing() {
+fn unsynced_zone_returns_no_nxdomain() {
     let mut zone = Zone::new("cluster.local", &[]);
     zone.replace(redis());
     assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
@@ -206,7 +206,7 @@ fn services() -> impl Strategy<Value = Service> {
 
 proptest! {
     #[test]
-    fn only_the_last_state_of_each_service_counts(history in prop::collection::vec((services(), any::<bool>()), 0..12)) {
+    fn zone_depends_only_on_latest_service_state(history in prop::collection::vec((services(), any::<bool>()), 0..12)) {
         let (mut lived, mut last) = (zone(&[]), BTreeMap::new());
         for (service, keep) in history {
             let id = (service.namespace.clone(), service.name.clone());
@@ -221,7 +221,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_is_below_a_name_that_is_not_there(
+    fn nxdomain_name_has_no_descendants(
         all in prop::collection::vec(services(), 0..6),
         name in r"(_redis\.)?((_tcp|[a-c]|10-96-0-[0-4])\.)?([a-c]\.)?([ab]\.)?(svc|pod)\.cluster\.local",
     ) {

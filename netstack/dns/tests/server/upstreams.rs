@@ -1,4 +1,4 @@
-//! Other name servers: dead, slow, lying, and those that ask us. What is counted is questions, not time.
+//! Forwarder tests with dead, slow, spoofing and looping upstreams. They count queries instead of measuring time.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use super::{addresses, cluster, resolver, start, zone};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A name server that does as it is told.
+/// A scriptable upstream DNS server.
 struct FakeUpstream {
     address: SocketAddr,
     is_dead: Arc<AtomicBool>,
@@ -24,7 +24,7 @@ struct FakeUpstream {
 }
 
 impl FakeUpstream {
-    /// Sends what `say` makes of each question.
+    /// Starts a server that replies with the messages `say` returns for each query.
     async fn that(say: impl Fn(Message) -> Vec<Message> + Send + 'static) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let address = socket.local_addr().expect("its address");
@@ -45,7 +45,7 @@ impl FakeUpstream {
         other
     }
 
-    /// Says that every name has the address that ends so.
+    /// Starts a server that resolves every name to the address ending in `last`.
     async fn saying(last: u8) -> Self {
         Self::that(move |question| vec![answer(question, last)]).await
     }
@@ -54,7 +54,7 @@ impl FakeUpstream {
         self.is_dead.store(is_dead, Ordering::Relaxed);
     }
 
-    /// How many questions for names that begin so have come.
+    /// The number of queries received for names with this prefix.
     fn heard(&self, front: &str) -> usize {
         self.heard.lock().expect("the list").iter().filter(|it| it.starts_with(front)).count()
     }
@@ -88,7 +88,7 @@ impl TestServer {
         self.names.forward_to(&Upstreams { machine: machine.to_vec(), stubs });
     }
 
-    /// Asks once; the last part of the address.
+    /// Sends one query and returns the last octet of the address.
     async fn ask(&self, name: &str) -> Result<u8, ResponseCode> {
         let mut question = Message::query();
         question.queries.push(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
@@ -107,7 +107,7 @@ impl TestServer {
         self.observed.silent().iter().map(|it| it.address).collect()
     }
 
-    /// Asks for a name after the other until one is answered so.
+    /// Queries new names until one resolves to the address ending in `last`.
     async fn until_answered(&self, last: u8) {
         let mut number = 0;
         until("the answer", async || {
@@ -128,14 +128,14 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn a_dead_upstream_costs_one_try_and_is_found_again_when_it_is_back() {
+async fn dead_upstream_is_skipped_until_it_recovers() {
     let (first, second) = (FakeUpstream::saying(1).await, FakeUpstream::saying(2).await);
     let ours = TestServer::asking(&[first.address, second.address]).await;
     first.set_dead(true);
     for number in 0..30 {
         assert_eq!(ours.ask(&format!("n{number}.org.")).await, Ok(2));
     }
-    // A probe may repeat one of them, in the background.
+    // A background probe may repeat one of the queries.
     assert!((1..=3).contains(&first.heard("n")), "{} tries", first.heard("n"));
     until("silence", async || ours.silent() == [first.address]).await;
     first.set_dead(false);
@@ -144,7 +144,7 @@ async fn a_dead_upstream_costs_one_try_and_is_found_again_when_it_is_back() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_silent_upstreams_and_one_that_ignores_probes_is_found_again() {
+async fn down_upstreams_fail_fast_and_recover_despite_ignored_probes() {
     let is_known = |question: &Message| question.queries[0].name.to_ascii().ends_with("org.");
     let say = move |it: Message| if is_known(&it) { vec![answer(it, 1)] } else { Vec::new() };
     let only = FakeUpstream::that(say).await;
@@ -161,7 +161,7 @@ async fn nobody_waits_for_silent_upstreams_and_one_that_ignores_probes_is_found_
 }
 
 #[tokio::test]
-async fn a_name_that_is_never_answered_silences_no_server_and_is_asked_once_for_all() {
+async fn slow_name_is_coalesced_and_does_not_mark_upstream_down() {
     let is_slow = |question: &Message| question.queries[0].name.to_ascii().starts_with("slow");
     let only =
         FakeUpstream::that(move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] });
@@ -174,7 +174,7 @@ async fn a_name_that_is_never_answered_silences_no_server_and_is_asked_once_for_
 }
 
 #[tokio::test]
-async fn who_refuses_or_is_not_there_is_passed_over_and_the_answer_is_remembered() {
+async fn refusing_upstreams_are_skipped_and_response_is_cached() {
     let refuse = |it: Message| {
         vec![Message::error_msg(it.metadata.id, it.metadata.op_code, ResponseCode::Refused)]
     };
@@ -188,7 +188,7 @@ async fn who_refuses_or_is_not_there_is_passed_over_and_the_answer_is_remembered
 }
 
 #[tokio::test]
-async fn answers_with_another_id_or_to_another_question_are_not_heard() {
+async fn mismatched_responses_are_ignored() {
     let forger = FakeUpstream::that(|question| {
         let (mut other_id, mut other_name) = (question.clone(), question.clone());
         other_id.metadata.id ^= 1;
@@ -199,7 +199,7 @@ async fn answers_with_another_id_or_to_another_question_are_not_heard() {
 }
 
 #[tokio::test]
-async fn the_longest_stub_domain_counts_and_a_change_counts_at_once() {
+async fn longest_stub_domain_wins_and_updates_apply_immediately() {
     let (world, corp, lab) = (
         FakeUpstream::saying(1).await,
         FakeUpstream::saying(2).await,
@@ -217,7 +217,7 @@ async fn the_longest_stub_domain_counts_and_a_change_counts_at_once() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_cut_is_fetched_by_tcp() {
+async fn truncated_response_is_retried_over_tcp() {
     let upstream = zone("example.org", &[("www", cluster(9))]);
     let pod = |last| Backend { hostname: None, address: [10, 0, 0, last].into(), ports: [].into() };
     upstream.zone().replace(Service {
@@ -233,7 +233,7 @@ async fn an_answer_that_is_cut_is_fetched_by_tcp() {
 }
 
 #[tokio::test]
-async fn a_loop_does_not_grow_is_named_and_harms_no_other_name() {
+async fn forwarding_loop_is_detected_and_contained() {
     let world = FakeUpstream::saying(1).await;
     let ours = TestServer::asking(&[]).await;
     let back = TestServer::asking(&[ours.address]).await;

@@ -1,4 +1,4 @@
-//! What filters do to a request and to its answer.
+//! HTTPRoute filters: header modification, URL rewrites and redirects.
 
 use http::header::{HOST, HeaderName};
 use http::request::Parts;
@@ -8,10 +8,10 @@ use super::head;
 use crate::connection::Client;
 use crate::table::{Filter, HeaderEdit, NewPath, Redirect};
 
-/// Of what only a table that nobody has checked can hold.
+/// The status for an invalid filter, which only an unvalidated table can contain.
 const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 
-/// Changes a request. Gives the status and the location of a redirect, if it is not to be sent on.
+/// Applies request filters. Returns the status and location if one redirects.
 pub(super) fn before(
     filters: [&[Filter]; 2],
     head: &mut Parts,
@@ -41,7 +41,7 @@ pub(super) fn before(
     Ok(None)
 }
 
-/// Changes the headers of an answer.
+/// Applies response header filters.
 pub(super) fn behind(filters: [&[Filter]; 2], headers: &mut HeaderMap) {
     for filter in filters.into_iter().flatten() {
         if let Filter::Response(edits) = filter {

@@ -1,6 +1,6 @@
-//! The head of a request, so that no backend can read it otherwise than the gateway has (RFC 9110, 7.6; RFC 9112, 3.2 and 6).
+//! Request header normalization against request smuggling (RFC 9110, 7.6; RFC 9112, 3.2 and 6).
 //!
-//! Between [`host`] and [`address`] a request has one form whatever its version: one `Host`, and a path for its URI.
+//! Between [`host`] and [`address`] a request has the same form in every HTTP version: one `Host` header and an origin-form URI.
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE,
@@ -15,9 +15,9 @@ use crate::body::Body;
 use crate::connection::Client;
 use crate::table::names_a_hop;
 
-/// The longest name that DNS has.
+/// The maximum length of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
-/// Where backends are told who has asked; what a client says there is not believed.
+/// The headers that identify the client to backends. Values sent by the client are not trusted.
 static FORWARDED: [HeaderName; 5] = [
     HeaderName::from_static("x-forwarded-for"),
     HeaderName::from_static("x-real-ip"),
@@ -26,7 +26,7 @@ static FORWARDED: [HeaderName; 5] = [
     HeaderName::from_static("x-forwarded-host"),
 ];
 
-/// The host that is asked for, in lower case and without a port; none if that is in doubt.
+/// The requested host in lower case without a port, or `None` if it is ambiguous.
 pub(super) fn host(head: &mut Parts) -> Option<String> {
     if let Some(authority) = head.uri.authority() {
         head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).ok()?);
@@ -39,7 +39,7 @@ pub(super) fn host(head: &mut Parts) -> Option<String> {
     }
 }
 
-/// Of an authority, what is before the port.
+/// The host part of an authority.
 pub(super) fn name(authority: &str) -> Option<&str> {
     let name = match authority.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -52,13 +52,13 @@ pub(super) fn name(authority: &str) -> Option<&str> {
     (is_valid && name.len() <= HOST_BYTES_MAX).then(|| name.strip_suffix('.').unwrap_or(name))
 }
 
-/// Takes out what is for this hop alone, and brings the path into its normal form. Gives the client's end of a WebSocket, if it asks for one.
+/// Removes hop-by-hop headers and normalizes the path. Returns the client side of a requested WebSocket upgrade.
 pub(super) fn settle(head: &mut Parts) -> Result<Option<OnUpgrade>, StatusCode> {
     let mut codings = head.headers.get_all(TRANSFER_ENCODING).into_iter();
     if head.method == Method::CONNECT || codings.any(|it| !is(it, "chunked")) {
         return Err(StatusCode::NOT_IMPLEMENTED);
     }
-    // Other protocols, h2c above all, would carry requests past the rules.
+    // Other upgrades, especially h2c, would let requests bypass the rules.
     let wants_websocket = head.headers.get(UPGRADE).is_some_and(|it| is(it, "websocket"));
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| wants_websocket);
     let takes_trailers = head.headers.get(TE).is_some_and(|it| is(it, "trailers"));
@@ -83,13 +83,12 @@ fn path_and_query(uri: &Uri) -> PathAndQuery {
     uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"))
 }
 
-/// Another path, and the same query.
+/// Replaces the path of a URI and keeps its query.
 pub(super) fn with_path(uri: &Uri, path: &str) -> Result<Uri, StatusCode> {
     let text = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     PathAndQuery::try_from(text).map(Uri::from).map_err(|_| StatusCode::BAD_REQUEST)
 }
 
-/// Of a request or an answer.
 pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     let mut names: Vec<HeaderName> =
         headers.keys().filter(|name| names_a_hop(name.as_str())).cloned().collect();
@@ -108,10 +107,10 @@ pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Says who has asked, and how.
+/// Sets the forwarding headers that describe the client connection.
 pub(super) fn forward(head: &mut Parts, client: &Client) {
     let ([address, port], headers) = (&client.told, &mut head.headers);
-    // Servers of CGI read an underscore as a hyphen, and `Proxy` as their own way out.
+    // CGI servers treat underscores as hyphens, and use `Proxy` as their outbound proxy (httpoxy).
     let is_claim = |name: &&HeaderName| {
         let name = name.as_str();
         matches!(name, "forwarded" | "proxy" | "x_real_ip" | "x-real_ip" | "x_real-ip")
@@ -131,13 +130,13 @@ pub(super) fn forward(head: &mut Parts, client: &Client) {
     }
 }
 
-/// Of a request, or of the answer that agrees.
+/// Sets the WebSocket upgrade headers of a request or response.
 pub(super) fn ask_for_websocket(headers: &mut HeaderMap) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }
 
-/// Brings a request into the form of the backend's version.
+/// Converts a request to the backend's HTTP version.
 pub(super) fn address(request: &mut Request<Body>, is_http2: bool) -> Result<(), StatusCode> {
     if is_http2 {
         let host = request.headers_mut().remove(HOST).ok_or(StatusCode::BAD_REQUEST)?;
@@ -148,7 +147,7 @@ pub(super) fn address(request: &mut Request<Body>, is_http2: bool) -> Result<(),
         *request.version_mut() = Version::HTTP_2;
         return Ok(());
     }
-    // The length is that of the body as it is read here, whatever was said.
+    // Frame the body by its parsed length, regardless of the client's headers.
     let (is_empty, bytes) = (request.body().is_end_stream(), request.body().size_hint().exact());
     let was_http2 = std::mem::replace(request.version_mut(), Version::HTTP_11) == Version::HTTP_2;
     let headers = request.headers_mut();

@@ -1,10 +1,10 @@
-//! DHCP messages as datagrams and Ethernet frames, and back, with smoltcp's codecs.
+//! DHCP message encoding and decoding with smoltcp.
 //!
-//! A renewal goes to its server alone, as any datagram does (RFC 2131 section 4.4.5); what is sent without an address, or
-//! when that server is silent, is a frame to everybody.
+//! Renewals are unicast datagrams (RFC 2131, section 4.4.5). Messages sent without an address or while rebinding are broadcast Ethernet
+//! frames.
 //!
-//! UDP checksums are not verified: a hypervisor's link hands over frames whose checksum is still to be computed, and
-//! Ethernet has its own. What we do not need of a message is not looked at.
+//! UDP checksums are not verified: with checksum offload, hypervisors deliver frames without one, and Ethernet has its own. Unused fields
+//! are ignored.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -20,9 +20,7 @@ use super::Lease;
 use crate::Cidr;
 use crate::routes::StaticRoute;
 
-/// Where clients listen.
 pub const CLIENT_PORT: u16 = 68;
-/// Where servers listen.
 pub const SERVER_PORT: u16 = 67;
 const OPTION_HOST_NAME: u8 = 12;
 const OPTION_DOMAIN: u8 = 15;
@@ -33,24 +31,23 @@ const OPTION_ROUTES: u8 = 121;
 /// Mask, routes (which have to come before the router, RFC 3442), router, DNS, host name, domain, MTU, time servers, lease,
 /// renewal and rebinding times.
 const PARAMETERS: &[u8] = &[1, 121, 3, 6, 12, 15, 26, 42, 51, 58, 59];
-/// What a server may send without asking: the size of our buffer less the headers.
+/// The maximum message size advertised to servers: the receive buffer minus headers.
 const MAX_MESSAGE_BYTES: u16 = 1472;
-/// Below this IPv4 does not work (RFC 791); such an option is ignored.
+/// The minimum for IPv4 (RFC 791). A smaller MTU option is ignored.
 const SMALLEST_MTU: u16 = 576;
 
 /// A message to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outgoing {
-    /// Repeated by the answer.
+    /// The transaction ID.
     pub transaction: u32,
-    /// Since the exchange began.
+    /// The time since the transaction began.
     pub seconds: u16,
-    /// What it says.
     pub kind: Kind,
 }
 
 impl Outgoing {
-    /// Our address and the one server that the message is for, if it is not for everybody.
+    /// The source and destination of a unicast message; `None` for a broadcast.
     pub fn between(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
         match self.kind {
             Kind::Renew { server: Some(server), ours } => Some((ours, server)),
@@ -59,21 +56,18 @@ impl Outgoing {
     }
 }
 
-/// What a message to a server says.
+/// The type of a client message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Who is there?
     Discover,
-    /// I take this offer.
+    /// A DHCPREQUEST that accepts an offer.
     Request {
-        /// Whose.
         server: Ipv4Addr,
-        /// Which.
         address: Ipv4Addr,
     },
-    /// I should like to keep my address: asked of one server, or of any.
+    /// A DHCPREQUEST that extends the lease.
     Renew {
-        /// Whom.
+        /// `None` when rebinding with any server.
         server: Option<Ipv4Addr>,
         /// Our address.
         ours: Ipv4Addr,
@@ -83,32 +77,12 @@ pub enum Kind {
 /// A message from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Incoming {
-    /// An address could be had.
-    Offer {
-        /// Of our question.
-        transaction: u32,
-        /// Whose.
-        server: Ipv4Addr,
-        /// Which.
-        address: Ipv4Addr,
-    },
-    /// The address is ours.
-    Ack {
-        /// Of our question.
-        transaction: u32,
-        /// With everything that comes along.
-        lease: Lease,
-    },
-    /// The address is not ours.
-    Nak {
-        /// Of our question.
-        transaction: u32,
-        /// Who says so.
-        server: Ipv4Addr,
-    },
+    Offer { transaction: u32, server: Ipv4Addr, address: Ipv4Addr },
+    Ack { transaction: u32, lease: Lease },
+    Nak { transaction: u32, server: Ipv4Addr },
 }
 
-/// What a message's datagram holds.
+/// Encodes a message as a UDP payload.
 pub fn datagram(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Vec<u8> {
     let mac = EthernetAddress(mac);
     let (ours, requested, server, message_type) = match message.kind {
@@ -144,12 +118,12 @@ pub fn datagram(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Vec
         additional_options: &options,
     };
     let mut bytes = vec![0; dhcp.buffer_len()];
-    // The buffer was sized by the same description, so this cannot fail; a failure would be an empty message.
+    // This cannot fail, because the buffer was sized for this message.
     let _ = dhcp.emit(&mut DhcpPacket::new_unchecked(&mut bytes));
     bytes
 }
 
-/// The frame of a message to everybody.
+/// Encodes a message as a broadcast Ethernet frame.
 pub fn broadcast(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Vec<u8> {
     let payload = datagram(mac, hostname, message);
     let mac = EthernetAddress(mac);
@@ -207,7 +181,7 @@ pub fn decode(mac: [u8; 6], frame: &[u8]) -> Option<Incoming> {
     if repr.client_hardware_address != EthernetAddress(mac) {
         return None;
     }
-    // Every answer has to say whose it is (RFC 2131, table 3).
+    // Every reply must carry a server identifier (RFC 2131, table 3).
     let server = repr.server_identifier?;
     let transaction = repr.transaction_id;
     match repr.message_type {
@@ -266,14 +240,14 @@ fn lease(dhcp: &DhcpPacket<&[u8]>, repr: &DhcpRepr<'_>, server: Ipv4Addr) -> Opt
     })
 }
 
-/// An option's content; a long one comes in pieces (RFC 3396).
+/// The value of an option, concatenated if it was split (RFC 3396).
 fn option(dhcp: &DhcpPacket<&[u8]>, kind: u8) -> Option<Vec<u8>> {
     let pieces = dhcp.options().filter(|option| option.kind == kind).map(|option| option.data);
     pieces.map(<[u8]>::to_vec).reduce(|whole, piece| [whole, piece].concat())
 }
 
-/// Classless static routes (RFC 3442): a prefix length, as many bytes of the network as it needs, and a router, which is
-/// 0.0.0.0 for what is on the link. Nothing, if it is anything else.
+/// Parses classless static routes (RFC 3442): prefix length, significant network bytes, and router (0.0.0.0 for on-link). Returns `None` if
+/// malformed.
 fn routes(mut data: &[u8]) -> Option<Vec<StaticRoute>> {
     let mut routes = Vec::new();
     while let Some((prefix_length, rest)) = data.split_first() {
@@ -302,14 +276,14 @@ fn addresses(data: Vec<u8>) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-/// A name from the network, which ends up in files and on the console: letters, digits, `-`, `_` and `.` only.
+/// Validates an untrusted name that will be written to files and the console: only letters, digits, `-`, `_` and `.`.
 fn plain_text(data: Vec<u8>) -> Option<String> {
     let text = std::str::from_utf8(&data).ok()?.trim_end_matches('\0');
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     (!text.is_empty() && text.len() <= 253 && text.chars().all(plain)).then(|| text.to_owned())
 }
 
-/// A gratuitous ARP frame: neighbours that knew another machine by this address forget it (RFC 5227 section 3).
+/// Builds a gratuitous ARP frame, which updates stale neighbour caches (RFC 5227, section 3).
 pub fn announcement(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     let mac = EthernetAddress(mac);
     let arp = ArpRepr::EthernetIpv4 {

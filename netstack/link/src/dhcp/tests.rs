@@ -1,4 +1,4 @@
-//! The client against a scripted server, and its frames against themselves.
+//! Tests of the DHCP client against a scripted server, and of its frame encoding.
 
 use proptest::prelude::*;
 use smoltcp::phy::ChecksumCapabilities;
@@ -39,7 +39,7 @@ fn step(client: &mut Client, seconds: u64, event: Event) -> Vec<Action> {
     out
 }
 
-/// The transaction of the only message among the actions.
+/// The only message sent by these actions.
 fn sent(actions: &[Action]) -> Outgoing {
     match actions {
         [.., Action::Send(message)] => message.clone(),
@@ -80,7 +80,7 @@ fn a_lost_discover_is_repeated_after_a_second() {
 }
 
 #[test]
-fn a_server_that_offers_and_is_silent_is_left() {
+fn unanswered_requests_restart_discovery() {
     let mut client = Client::new(1);
     let discover = sent(&step(&mut client, 0, Event::LinkUp));
     let offer =
@@ -107,7 +107,7 @@ fn a_lease_is_renewed_at_half_its_time() {
 }
 
 #[test]
-fn a_silent_server_is_replaced_by_any_and_then_the_address_goes() {
+fn unanswered_renewal_rebinds_then_expires() {
     let mut client = bound();
     let mut kinds = Vec::new();
     let mut released = None;
@@ -131,7 +131,7 @@ fn a_silent_server_is_replaced_by_any_and_then_the_address_goes() {
 }
 
 #[test]
-fn a_renewal_goes_to_its_server_alone() {
+fn renewal_is_unicast() {
     let renewal =
         |server| Outgoing { transaction: 7, seconds: 0, kind: Kind::Renew { server, ours: OURS } };
     assert_eq!(renewal(Some(SERVER)).between(), Some((OURS, SERVER)));
@@ -142,7 +142,7 @@ fn a_renewal_goes_to_its_server_alone() {
 }
 
 #[test]
-fn others_neither_take_the_address_nor_replace_it() {
+fn other_servers_cannot_revoke_or_replace_the_lease() {
     const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 66);
     let theirs = Lease { server: STRANGER, ..lease() };
     let moved = Lease { address: Cidr::v4(Ipv4Addr::new(10, 0, 2, 99), 24), ..theirs.clone() };
@@ -161,7 +161,7 @@ fn others_neither_take_the_address_nor_replace_it() {
 }
 
 #[test]
-fn a_nak_takes_the_address_at_once() {
+fn nak_releases_the_address_immediately() {
     let mut client = bound();
     let renew = sent(&step(&mut client, 1800, Event::Tick));
     let nak = Incoming::Nak { transaction: renew.transaction, server: SERVER };
@@ -183,7 +183,7 @@ fn a_new_address_replaces_the_old() {
 }
 
 #[test]
-fn messages_of_others_change_nothing() {
+fn other_transactions_are_ignored() {
     let mut client = Client::new(1);
     let discover = sent(&step(&mut client, 0, Event::LinkUp));
     let foreign =
@@ -195,7 +195,7 @@ fn messages_of_others_change_nothing() {
 }
 
 #[test]
-fn a_link_that_went_down_asks_afresh() {
+fn link_flap_restarts_discovery() {
     let mut client = bound();
     assert_eq!(step(&mut client, 10, Event::LinkDown), [Action::Release(lease())]);
     assert_eq!(client.next_wake(), None);
@@ -203,14 +203,14 @@ fn a_link_that_went_down_asks_afresh() {
 }
 
 #[test]
-fn nonsensical_times_are_put_in_order() {
+fn invalid_lease_timers_are_corrected() {
     let odd = Lease { valid_for: at(0), renew_after: at(50), rebind_after: at(20), ..lease() };
     let sane = sane(odd);
     assert!(sane.renew_after < sane.rebind_after && sane.rebind_after < sane.valid_for);
 }
 
 #[test]
-fn times_that_are_left_out_are_those_of_the_specification() {
+fn missing_lease_timers_use_rfc_defaults() {
     let bare = Lease { renew_after: at(0), rebind_after: at(0), ..lease() };
     let sane = sane(bare);
     assert_eq!((sane.renew_after, sane.rebind_after), (at(1800), at(3150)));
@@ -274,7 +274,7 @@ fn acknowledgement(server_identifier: Option<Ipv4Addr>, options: &[DhcpOption<'_
 }
 
 #[test]
-fn a_servers_answer_is_read_from_a_frame() {
+fn server_reply_is_decoded_from_a_frame() {
     let question = broadcast(
         MAC,
         Some("one"),
@@ -304,7 +304,7 @@ fn a_servers_answer_is_read_from_a_frame() {
 }
 
 #[test]
-fn routes_of_the_server_take_the_place_of_its_router() {
+fn classless_routes_override_the_router_option() {
     let leased = |data: &[&[u8]]| {
         let options: Vec<_> = data.iter().map(|data| DhcpOption { kind: 121, data }).collect();
         match decode(MAC, &acknowledgement(Some(SERVER), &options)) {
@@ -316,7 +316,7 @@ fn routes_of_the_server_take_the_place_of_its_router() {
         destination: destination.parse().expect(destination),
         router: router.map(Into::into),
     };
-    // As Google Cloud does, in two pieces.
+    // Google Cloud's routes, split across two options.
     assert_eq!(
         leased(&[&[32, 10, 128, 0, 1, 0, 0, 0, 0, 0, 10], &[128, 0, 1, 12, 172, 16, 10, 0, 2, 9]]),
         [

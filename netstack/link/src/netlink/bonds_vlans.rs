@@ -1,4 +1,4 @@
-//! Links that stand on others: bonds and VLANs.
+//! Creation of bond and VLAN interfaces over rtnetlink.
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -9,25 +9,22 @@ use serde::{Deserialize, Serialize};
 
 use super::{EEXIST, Netlink, NetlinkError};
 
-/// How often a bond looks whether its links carry, in milliseconds. The kernel's default is never; its manual advises this.
+/// The bond's `miimon` interval in milliseconds, as the kernel documentation recommends. The default disables monitoring.
 const CARRIER_WATCH: u32 = 100;
 
-/// How a bond uses its links.
+/// A Linux bonding mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BondMode {
-    /// One at a time; the switch need not know.
+    /// One active member; needs no switch configuration.
     ActiveBackup,
-    /// All, as agreed with the switch (IEEE 802.3ad).
+    /// Link aggregation negotiated with the switch (IEEE 802.3ad).
     Lacp,
-    /// All, by the addresses of a packet; the switch is told by hand.
+    /// Hash-based balancing; needs static aggregation on the switch.
     BalanceXor,
 }
 
 impl Netlink {
-    /// Makes a bond without links; one of that name is kept.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates an empty bond unless the name exists.
     pub fn add_bond(&mut self, name: &str, mode: BondMode) -> Result<(), NetlinkError> {
         let mode = match mode {
             BondMode::ActiveBackup => link::BondMode::ActiveBackup,
@@ -38,24 +35,18 @@ impl Netlink {
         self.add_stacked(name, None, InfoKind::Bond, data)
     }
 
-    /// Makes a link for the frames of `parent` that have this tag; one of that name is kept.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates a VLAN interface on `parent` unless the name exists.
     pub fn add_vlan(&mut self, name: &str, parent: u32, id: u16) -> Result<(), NetlinkError> {
         self.add_stacked(name, Some(parent), InfoKind::Vlan, InfoData::Vlan(vec![InfoVlan::Id(id)]))
     }
 
-    /// Puts a link into a bond, which switches it on.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Adds an interface to a bond, which sets it up.
     pub fn join_bond(&mut self, index: u32, bond: u32) -> Result<(), NetlinkError> {
         self.set_up(index, false)?;
         let mut message = LinkMessage::default();
         message.header.index = index;
         message.attributes.push(LinkAttribute::Controller(bond));
-        let doing = format!("putting link {index} into the bond {bond}");
+        let doing = format!("adding link {index} to the bond {bond}");
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(drop)
     }
 
@@ -66,7 +57,7 @@ impl Netlink {
         kind: InfoKind,
         data: InfoData,
     ) -> Result<(), NetlinkError> {
-        let doing = format!("making the {kind} {name}");
+        let doing = format!("creating the {kind} {name}");
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.to_owned()));
         message.attributes.extend(parent.map(LinkAttribute::Link));

@@ -1,5 +1,4 @@
-//! What a network that spans nodes needs besides links, addresses and routes: tunnels, and neighbours that are told, not
-//! learnt.
+//! rtnetlink operations for the pod overlay: tunnel interfaces and static neighbour entries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,63 +15,52 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{EEXIST, ENOENT, ESRCH, Link, Netlink, NetlinkError, family};
 
-/// A VXLAN link (RFC 7348) that learns nothing: where a hardware address is must be told it.
+/// The settings of a VXLAN interface (RFC 7348) with learning disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vxlan<'a> {
-    /// The link's name.
     pub name: &'a str,
-    /// The network's number, 24 bits.
+    /// The 24-bit VNI.
     pub id: u32,
-    /// The UDP port, here and at all others.
+    /// The UDP port, which is the same on all nodes.
     pub port: u16,
-    /// Its hardware address.
     pub mac: [u8; 6],
-    /// The largest packet inside, in bytes.
     pub mtu: u32,
-    /// Whether it is carried by IPv6, and not by IPv4.
+    /// Selects an IPv6 underlay instead of IPv4.
     pub ipv6: bool,
 }
 
-/// Which of the kernel's tables a neighbour stands in.
+/// The kernel table that holds a neighbour entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NeighbourTable {
-    /// Which hardware address an address has (what ARP or neighbour discovery would find out).
+    /// The ARP or NDP cache, from IP address to MAC address.
     Addresses,
-    /// Behind which underlay address a VXLAN link finds a hardware address (its forwarding database).
+    /// The VXLAN forwarding database, from MAC address to underlay address.
     Forwarding,
 }
 
-/// A neighbour that was told: it never ages.
+/// A permanent neighbour entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Neighbour {
-    /// The address in the table.
     pub address: IpAddr,
-    /// The hardware address.
     pub mac: [u8; 6],
 }
 
 impl Netlink {
-    /// Makes a WireGuard link; one of that name that exists already is kept.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates a WireGuard interface unless the name exists.
     pub fn add_wireguard(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         let attributes = vec![
             LinkAttribute::IfName(name.to_owned()),
             LinkAttribute::Mtu(mtu),
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
         ];
-        self.add_link(attributes, &format!("making the WireGuard link {name}"))
+        self.add_link(attributes, &format!("creating the WireGuard link {name}"))
     }
 
-    /// Makes a VXLAN link; one of that name that exists already is kept.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Creates a VXLAN interface unless the name exists.
     pub fn add_vxlan(&mut self, vxlan: &Vxlan<'_>) -> Result<(), NetlinkError> {
         let mut data =
             vec![InfoVxlan::Id(vxlan.id), InfoVxlan::Port(vxlan.port), InfoVxlan::Learning(false)];
-        // Its family is that of its own address, which may be any.
+        // The local address selects the underlay's IP family, and may be unspecified.
         data.extend(vxlan.ipv6.then_some(InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED)));
         let infos = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))];
         let attributes = vec![
@@ -81,7 +69,7 @@ impl Netlink {
             LinkAttribute::Address(vxlan.mac.to_vec()),
             LinkAttribute::LinkInfo(infos),
         ];
-        self.add_link(attributes, &format!("making the VXLAN link {}", vxlan.name))
+        self.add_link(attributes, &format!("creating the VXLAN link {}", vxlan.name))
     }
 
     fn add_link(
@@ -95,10 +83,7 @@ impl Netlink {
         self.call_unless(RouteNetlinkMessage::NewLink(message), flags, doing, &[EEXIST])
     }
 
-    /// The link that has the address, if there is one.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Finds the interface that has this address.
     pub fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, NetlinkError> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let answers = self.call(request, NLM_F_DUMP, "listing the addresses")?;
@@ -113,10 +98,7 @@ impl Netlink {
         Ok(self.links()?.into_iter().find(|link| link.index == index))
     }
 
-    /// The neighbours of a link that were told and never age.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists the permanent neighbour entries of an interface.
     pub fn neighbours(
         &mut self,
         index: u32,
@@ -132,10 +114,7 @@ impl Netlink {
         Ok(answers.iter().filter_map(|answer| neighbour(answer, index)).collect())
     }
 
-    /// Tells a neighbour, or replaces what was told about it.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Adds or replaces a permanent neighbour entry.
     pub fn replace_neighbour(
         &mut self,
         index: u32,
@@ -143,15 +122,11 @@ impl Netlink {
         neighbour: &Neighbour,
     ) -> Result<(), NetlinkError> {
         let message = neighbour_message(index, table, neighbour);
-        let doing = format!("telling link {index} of its neighbour {}", neighbour.address);
+        let doing = format!("adding the neighbour {} on link {index}", neighbour.address);
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         self.call(RouteNetlinkMessage::NewNeighbour(message), flags, &doing).map(|_| ())
     }
 
-    /// Forgets a neighbour.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
     pub fn delete_neighbour(
         &mut self,
         index: u32,
@@ -159,7 +134,7 @@ impl Netlink {
         neighbour: &Neighbour,
     ) -> Result<(), NetlinkError> {
         let message = neighbour_message(index, table, neighbour);
-        let doing = format!("forgetting the neighbour {} of link {index}", neighbour.address);
+        let doing = format!("removing the neighbour {} from link {index}", neighbour.address);
         let message = RouteNetlinkMessage::DelNeighbour(message);
         self.call_unless(message, NLM_F_ACK, &doing, &[ESRCH, ENOENT])
     }
@@ -198,7 +173,7 @@ fn neighbour(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
     Some(Neighbour { address, mac })
 }
 
-/// The forwarding table's family says nothing about its addresses; their length does.
+/// Decodes a neighbour's IP address. In the forwarding database only the length indicates the IP family.
 fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     let bytes = match address {
         NeighbourAddress::Inet(address) => return Some(IpAddr::V4(*address)),

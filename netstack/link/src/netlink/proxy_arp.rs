@@ -1,4 +1,4 @@
-//! Addresses that the kernel answers ARP and NDP for without having them (RFC 1027; RFC 4861, 7.2.8), and asking who else does.
+//! Proxy ARP and proxy NDP entries (RFC 1027; RFC 4861, 7.2.8), and probes for other hosts that answer for an address.
 
 use std::net::IpAddr;
 
@@ -10,58 +10,41 @@ use netlink_packet_route::neighbour::{
 
 use super::{ENOENT, ESRCH, Netlink, NetlinkError, family};
 
-/// An address as the neighbours on one link ask for it.
+/// An IP address on a specific interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OnLink {
-    /// The address.
     pub address: IpAddr,
     /// The index of the link.
     pub link: u32,
 }
 
 impl Netlink {
-    /// All that the kernel answers for.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists all proxy entries.
     pub fn proxies(&mut self) -> Result<Vec<OnLink>, NetlinkError> {
         let mut message = NeighbourMessage::default();
         message.header.flags = NeighbourFlags::Proxy;
         let request = RouteNetlinkMessage::GetNeighbour(message);
-        let answers = self.call(request, NLM_F_DUMP, "listing what is answered for")?;
+        let answers = self.call(request, NLM_F_DUMP, "listing proxy ARP and NDP entries")?;
         Ok(answers.iter().filter_map(entry).map(|(place, _)| place).collect())
     }
 
-    /// Has the kernel answer, until the link goes down. It does so only where it forwards: for IPv4 if the address is routed to another
-    /// link, for IPv6 with `proxy_ndp`.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Adds a proxy entry, which lasts until the interface goes down. It needs forwarding enabled, plus a route through another interface
+    /// for IPv4 or `proxy_ndp` for IPv6.
     pub fn add_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
-        self.add_entry(place, NeighbourFlags::Proxy, "answering for")
+        self.add_entry(place, NeighbourFlags::Proxy, "adding a proxy entry for")
     }
 
-    /// Has it answer no more.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
     pub fn delete_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
         self.delete_entry(place, NeighbourFlags::Proxy)
     }
 
-    /// Forgets who had an address, and asks the link anew: see [`Netlink::answers`].
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Clears an address's neighbour entry and probes for it. [`Netlink::answers`] has the result.
     pub fn ask_for(&mut self, place: OnLink) -> Result<(), NetlinkError> {
         self.delete_entry(place, NeighbourFlags::empty())?;
-        self.add_entry(place, NeighbourFlags::Use, "asking for")
+        self.add_entry(place, NeighbourFlags::Use, "probing for")
     }
 
-    /// Which hardware addresses have lately answered for which addresses.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists the reachable neighbours with their MAC addresses.
     pub fn answers(&mut self) -> Result<Vec<(OnLink, [u8; 6])>, NetlinkError> {
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
         let answers = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
@@ -89,7 +72,8 @@ impl Netlink {
     }
 
     fn delete_entry(&mut self, place: OnLink, kind: NeighbourFlags) -> Result<(), NetlinkError> {
-        let doing = format!("forgetting {} on link {}", place.address, place.link);
+        let doing =
+            format!("removing the neighbour entry for {} on link {}", place.address, place.link);
         let message = RouteNetlinkMessage::DelNeighbour(message(place, kind));
         self.call_unless(message, NLM_F_ACK, &doing, &[ESRCH, ENOENT])
     }

@@ -1,4 +1,4 @@
-//! IPv6 addresses that the kernel makes by itself of what routers advertise (RFC 4862).
+//! IPv6 addresses from stateless autoconfiguration (SLAAC, RFC 4862).
 
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_route::address::{AddressHeaderFlags, AddressMessage, AddressScope};
@@ -9,17 +9,14 @@ use crate::Cidr;
 
 /// rtnetlink's multicast group for changes of IPv6 addresses (`RTNLGRP_IPV6_IFADDR`).
 const GROUP_IPV6_ADDRESSES: u32 = 9;
-/// Given by somebody, not known to be free yet, another machine's, or on its way out.
+/// The flags of excluded addresses: static, tentative, duplicate or deprecated.
 const LEFT_OUT: AddressHeaderFlags = AddressHeaderFlags::Permanent
     .union(AddressHeaderFlags::Tentative)
     .union(AddressHeaderFlags::Dadfailed)
     .union(AddressHeaderFlags::Deprecated);
 
 impl Netlink {
-    /// Those of all links that may be told to others, each with its link's index, in order.
-    ///
-    /// # Errors
-    /// [`NetlinkError`].
+    /// Lists the usable SLAAC addresses with their interface indexes, sorted.
     pub fn advertised_addresses(&mut self) -> Result<Vec<(u32, Cidr)>, NetlinkError> {
         let mut message = AddressMessage::default();
         message.header.family = AddressFamily::Inet6;
@@ -41,10 +38,7 @@ impl Netlink {
 }
 
 impl LinkWatch {
-    /// Also becomes readable when an IPv6 address comes, goes, or changes.
-    ///
-    /// # Errors
-    /// [`NetlinkError::Socket`].
+    /// Also subscribes to IPv6 address changes.
     pub fn with_ipv6_addresses(self) -> Result<Self, NetlinkError> {
         self.socket.add_membership(GROUP_IPV6_ADDRESSES).map_err(|source| {
             NetlinkError::Socket { doing: "listening for IPv6 addresses".to_owned(), source }

@@ -1,48 +1,46 @@
-//! Whether time servers' answers are reason enough to move a clock (after the selection of RFC 5905, section 11.2.1).
+//! Pure selection of a clock correction from SNTP samples, after RFC 5905, section 11.2.1.
 //!
-//! A clock that is right within [`TOLERATED`] is left alone. To move it, most of the servers that answered have to agree:
-//! two of three, or both of two. Where there is only one, it has to say the same [`TIMES_ALONE`] times, each to a question
-//! of its own, so that no single answer moves the clock, forged or mistaken. Pure.
+//! An offset within [`TOLERATED`] is ignored. A larger one needs a majority of the responding servers: two of three, or both of two. A
+//! single server must agree across [`TIMES_ALONE`] separate requests, so that no single forged or wrong reply steps the clock.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-/// A clock that is off by less is left alone: a step that nobody notices is not worth the surprise. In milliseconds.
+/// The largest offset, in milliseconds, that is not worth stepping the clock for.
 pub const TOLERATED: u64 = 100;
-/// How many servers are asked, if there are so many: one of three may lie, and is found out.
+/// The maximum number of servers queried. Three suffice to detect one falseticker.
 pub const SERVERS: usize = 3;
-/// How often a server is asked that is alone.
+/// The number of agreeing samples required from a single server.
 pub const TIMES_ALONE: usize = 3;
 
-/// One server's answer.
+/// The clock offset measured against one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerSample {
-    /// Who says so.
     pub server: IpAddr,
-    /// What has to be added to our clock, in milliseconds.
+    /// The correction to add to the local clock.
     pub offset_milliseconds: i64,
-    /// How far from the truth that may be, in milliseconds.
+    /// The error bound of the offset.
     pub error_milliseconds: u64,
 }
 
-/// What the answers come to.
+/// The result of clock selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The clock is right, or is to be moved by the answer's offset.
+    /// Use this sample: step by its offset unless that is tolerable.
     Follow(ServerSample),
-    /// The one server that answers has to be asked again.
+    /// Query the only responding server again.
     AskAgain(IpAddr),
-    /// Most do not agree, so the clock stays as it is; also if nobody answered.
+    /// No majority agrees, or no server responded. The clock is unchanged.
     Disagreement,
 }
 
 impl ServerSample {
-    /// Whether our clock is as good as right.
+    /// Returns whether the offset is too small to correct.
     pub fn is_tolerable(&self) -> bool {
         self.offset_milliseconds.unsigned_abs() <= TOLERATED
     }
 
-    /// Whether both can be true.
+    /// Returns whether the two samples agree within their error bounds.
     fn agrees_with(&self, other: &Self) -> bool {
         let apart = self.offset_milliseconds.abs_diff(other.offset_milliseconds);
         let errors = self.error_milliseconds.saturating_add(other.error_milliseconds);
@@ -50,12 +48,12 @@ impl ServerSample {
     }
 }
 
-/// Judges the answers of one round, those of the best server first.
+/// Selects among one round's samples, which are ordered by server preference.
 pub fn judge(answers: &[ServerSample]) -> Verdict {
     let servers = distinct(answers.iter());
     let friends =
         |answer: &ServerSample| distinct(answers.iter().filter(|it| it.agrees_with(answer)));
-    // Of several the most exact, and of those the first: max_by_key takes the last.
+    // Prefer the most precise sample, then the first. Reverse, because max_by_key returns the last.
     let worth = |answer: &&ServerSample| (friends(answer), Reverse(answer.error_milliseconds));
     let Some(best) = answers.iter().rev().max_by_key(worth) else {
         return Verdict::Disagreement;
@@ -108,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_all_differ_move_nothing() {
+    fn disagreeing_servers_do_not_step_the_clock() {
         assert_eq!(judged(&[(1, -DAY), (2, 0), (3, DAY)]), Verdict::Disagreement);
         assert_eq!(judged(&[(1, 0), (2, DAY)]), Verdict::Disagreement);
         assert_eq!(judged(&[]), Verdict::Disagreement);
     }
 
     #[test]
-    fn one_server_has_to_say_it_three_times() {
+    fn single_server_needs_three_agreeing_samples() {
         let server = answer(1, 0).server;
         assert_eq!(judged(&[(1, 5)]), Verdict::Follow(answer(1, 5)));
         for step in [-DAY, DAY] {
@@ -128,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_agree_as_far_as_their_errors_allow() {
+    fn samples_agree_within_their_error_bounds() {
         let vague = ServerSample { error_milliseconds: 2_000, ..answer(1, 1_500) };
         assert_eq!(judge(&[vague, answer(2, 0)]), Verdict::Follow(answer(2, 0)));
         assert_eq!(judged(&[(1, 1_500), (2, 0)]), Verdict::Disagreement);

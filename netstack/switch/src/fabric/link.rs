@@ -1,37 +1,33 @@
-//! What a link does to the frames that cross it in one direction.
+//! Fault injection for one directed link, comparable to netem.
 //!
-//! Conditions are directional, because a one-way cut is the fault that protocols handle worst. Every link has dice of its own,
-//! from the switch's seed and its two ends: what one link loses does not depend on what passes another.
+//! Faults are directional, because protocols handle one-way partitions worst. Each link has its own random generator, seeded from the
+//! switch's seed and its ports, so links do not affect each other.
 
 use std::time::Duration;
 
 use super::PortId;
 
-/// What a link does to the frames that cross it in one direction.
+/// The faults of one directed link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkCondition {
-    /// Nothing passes.
+    /// Drops all frames.
     pub cut: bool,
-    /// Every frame is late by this much.
+    /// The fixed delay of every frame.
     pub delay: Duration,
-    /// And by up to this much more, each frame by an amount of its own; frames overtake each other if they come closer than
-    /// that.
+    /// The maximum additional random delay, which can reorder frames.
     pub jitter: Duration,
-    /// Of a thousand frames, how many are lost.
     pub loss_per_mille: u16,
-    /// Of a thousand frames, how many arrive twice.
     pub duplicate_per_mille: u16,
-    /// Of a thousand frames, how many are held back until later ones have overtaken them.
+    /// The rate of frames that are delayed so that later ones overtake them.
     pub reorder_per_mille: u16,
-    /// Frames that carry more than this vanish, and nobody is told.
+    /// Frames with a larger payload are dropped silently.
     pub mtu_bytes: Option<u16>,
 }
 
-/// How long a reordered frame is held back. An emulated machine answers within 2 to 6 ms, so several frames of a conversation
-/// overtake it; TCP's first retransmission comes after 200 ms.
+/// The delay of a reordered frame: several round trips of an emulated machine (2 to 6 ms), but below TCP's 200 ms retransmission timeout.
 const HELD_BACK: Duration = Duration::from_millis(20);
 
-/// Two addresses and a type, which an MTU does not count.
+/// The Ethernet header, which the MTU excludes.
 const HEADER_BYTES: usize = 14;
 
 /// One direction between two ports.
@@ -47,7 +43,7 @@ impl Link {
         Self { condition: LinkCondition::default(), dice: mix(seed ^ mix(ends)) }
     }
 
-    /// How late each copy of the next frame is; without copies the frame is lost.
+    /// The delay of each delivered copy of a frame. No copies means that it is dropped.
     pub(super) fn copies(&mut self, frame: &[u8]) -> [Option<Duration>; 2] {
         let condition = self.condition;
         let is_too_large = |mtu: u16| frame.len() > HEADER_BYTES + usize::from(mtu);
@@ -78,7 +74,7 @@ impl Link {
         per_mille != 0 && self.roll() % 1000 < u64::from(per_mille)
     }
 
-    /// SplitMix64 (Steele, Lea, Flood 2014): every seed is a good seed.
+    /// SplitMix64 (Steele, Lea, Flood 2014), which works with any seed.
     fn roll(&mut self) -> u64 {
         self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.dice)

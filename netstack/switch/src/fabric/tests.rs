@@ -1,4 +1,4 @@
-//! Frames between ports that are only numbers, in virtual time.
+//! Switch fabric tests in virtual time.
 
 use super::*;
 
@@ -13,7 +13,7 @@ const GOOD: LinkCondition = LinkCondition {
     mtu_bytes: None,
 };
 const CUT: LinkCondition = LinkCondition { cut: true, ..GOOD };
-/// 239.255.64.44, by which machines announce themselves, as an Ethernet group (RFC 1112, 6.4).
+/// The multicast MAC address of 239.255.64.44, the peer discovery group (RFC 1112, 6.4).
 const ANNOUNCEMENTS: [u8; 6] = [0x01, 0x00, 0x5e, 0x7f, 0x40, 0x2c];
 
 fn frame(to: u8, from: u8) -> Vec<u8> {
@@ -30,7 +30,7 @@ fn receive(fabric: &mut Fabric, from: usize, bytes: &[u8]) -> Vec<usize> {
     out.into_iter().map(|delivery| delivery.to.0).collect()
 }
 
-/// Sends `count` numbered frames from port 0 to port 1, one a millisecond, and tells in which order they arrive and when.
+/// Sends `count` numbered frames from port 0 to port 1, one per millisecond, and returns their arrival order and times.
 fn arrivals(fabric: &mut Fabric, count: u8) -> Vec<(u8, Duration)> {
     let mut arrived = Vec::new();
     let mut out = Vec::new();
@@ -52,13 +52,13 @@ fn numbers(arrived: &[(u8, Duration)]) -> Vec<u8> {
 }
 
 #[test]
-fn an_unknown_address_is_flooded_but_never_back() {
+fn unknown_address_is_flooded_to_all_other_ports() {
     let mut fabric = Fabric::new(4, 7);
     assert_eq!(receive(&mut fabric, 1, &frame(9, 1)), [0, 2, 3]);
 }
 
 #[test]
-fn a_learned_address_gets_its_frames_alone() {
+fn learned_address_is_not_flooded() {
     let mut fabric = Fabric::new(4, 7);
     receive(&mut fabric, 2, &frame(0xff, 5));
     assert_eq!(receive(&mut fabric, 0, &frame(5, 1)), [2]);
@@ -82,7 +82,7 @@ fn a_group_address_is_never_learned() {
 }
 
 #[test]
-fn announcements_reach_all_but_those_that_are_cut_off() {
+fn multicast_skips_partitioned_ports() {
     let mut fabric = Fabric::new(4, 7);
     let mut announcement = frame(0, 1);
     announcement[..6].copy_from_slice(&ANNOUNCEMENTS);
@@ -94,7 +94,7 @@ fn announcements_reach_all_but_those_that_are_cut_off() {
 }
 
 #[test]
-fn one_may_see_another_that_sees_a_third_unseen_by_the_first() {
+fn partitions_can_be_non_transitive() {
     let mut fabric = Fabric::new(3, 7);
     for port in 0..3 {
         receive(&mut fabric, port, &frame(0xff, port as u8));
@@ -120,7 +120,7 @@ fn a_cut_is_one_way() {
 }
 
 #[test]
-fn a_cut_loses_what_is_on_its_way_on_that_link_alone() {
+fn cut_drops_only_its_own_delayed_frames() {
     let mut fabric = Fabric::new(3, 7);
     let slow = LinkCondition { delay: Duration::from_millis(50), ..GOOD };
     fabric.set_condition(PortId(0), PortId(1), slow);
@@ -133,7 +133,7 @@ fn a_cut_loses_what_is_on_its_way_on_that_link_alone() {
 }
 
 #[test]
-fn a_link_with_an_mtu_loses_what_is_one_byte_larger() {
+fn link_drops_frames_above_its_mtu() {
     let mut fabric = Fabric::new(3, 7);
     fabric.set_condition(PortId(0), PortId(1), LinkCondition { mtu_bytes: Some(1400), ..GOOD });
     let packet = |bytes| [frame(0xff, 1), vec![0; bytes]].concat();
@@ -212,7 +212,7 @@ fn loss_is_near_its_rate_and_repeats_with_its_seed() {
 }
 
 #[test]
-fn what_a_link_loses_does_not_depend_on_the_others() {
+fn loss_is_independent_of_other_links() {
     let lost = |others: bool| {
         let mut fabric = Fabric::new(3, 42);
         let lossy = LinkCondition { loss_per_mille: 500, ..GOOD };
@@ -233,7 +233,7 @@ fn what_a_link_loses_does_not_depend_on_the_others() {
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_it_panic_or_send_a_frame_back(
+    fn arbitrary_frames_never_panic_or_reflect(
         frames in proptest::collection::vec((0usize..3, proptest::collection::vec(0u8..4, 0..20)), 0..40)
     ) {
         let mut fabric = Fabric::new(3, 1);

@@ -19,7 +19,7 @@ pub(crate) struct QueueDevice {
 pub(crate) struct RxFrame(Vec<u8>);
 pub(crate) struct TxFrame<'a>(&'a mut Vec<Vec<u8>>);
 
-/// smoltcp learns only from ARP that is for its own address, and hosts also from a gratuitous one: that becomes an answer to it.
+/// Rewrites a gratuitous ARP as a reply to the gateway, because smoltcp learns only from ARP addressed to itself.
 pub(super) fn heed_gratuitous_arp(frame: &mut [u8], own: Ipv4Addr) {
     let Ok(mut frame) = EthernetFrame::new_checked(frame) else { return };
     if frame.ethertype() == EthernetProtocol::Arp

@@ -1,6 +1,5 @@
-//! What the router reads and says in IPv6: neighbour discovery (RFC 4861), and answers to pings (RFC 4443).
-//!
-//! Written by hand, because smoltcp's feature for IPv6 would be one of the programs that ship, too.
+//! The router's IPv6 neighbour discovery (RFC 4861) and echo replies (RFC 4443). It avoids smoltcp's IPv6 feature, which Cargo would also
+//! enable in the image's binaries.
 
 use std::net::Ipv6Addr;
 
@@ -14,7 +13,7 @@ const HOP_LIMIT_AT: usize = 7;
 const ICMP: u8 = 58;
 const LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// The longest that a router may promise; a paused machine shall not lose its address.
+/// The maximum router lifetime, so that a paused machine keeps its configuration.
 const ROUTER_LIFETIME_SECONDS: u16 = 9000;
 
 /// Types of ICMPv6.
@@ -27,19 +26,19 @@ mod message {
     pub(super) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 }
 
-/// Beginnings of options: their types, and their lengths in eight bytes.
+/// NDP option headers: type, and length in units of eight bytes.
 mod option {
     pub(super) const SOURCE_CARD: [u8; 2] = [1, 1];
     pub(super) const TARGET_CARD: [u8; 2] = [2, 1];
     pub(super) const PREFIX: [u8; 2] = [3, 4];
 }
 
-/// A packet that the router has heard.
+/// A received IPv6 packet.
 pub(super) struct Packet<'a> {
     pub(super) source: Ipv6Addr,
     pub(super) destination: Ipv6Addr,
     bytes: &'a [u8],
-    /// Empty if it is of another protocol.
+    /// The ICMPv6 message; empty for other protocols.
     icmp: &'a [u8],
 }
 
@@ -51,19 +50,19 @@ impl<'a> Packet<'a> {
         Some(Self { source: address(header, 8)?, destination: address(header, 24)?, bytes, icmp })
     }
 
-    /// The address of which its sender says that it has it.
+    /// The target address of a neighbour advertisement.
     pub(super) fn announced(&self) -> Option<Ipv6Addr> {
         address(self.icmp, 8).filter(|_| self.icmp[0] == message::NEIGHBOUR_ADVERTISEMENT)
     }
 
-    /// The router's frame for the card that has sent this on a subnet, if it is asked.
+    /// Builds the router's reply if this packet is a request to it.
     pub(super) fn answer(&self, subnet: u8, card: MacAddress) -> Option<Vec<u8>> {
         let own = [LINK_LOCAL, Ipv6Addr::from_bits(prefix(subnet).to_bits() + 1)];
         match *self.icmp.first()? {
             message::ROUTER_SOLICITATION => Some(advertisement(subnet)),
             message::NEIGHBOUR_SOLICITATION if !self.source.is_unspecified() => {
                 let target = address(self.icmp, 8).filter(|it| own.contains(it))?;
-                // A router, asked for, to be believed.
+                // The Router, Solicited and Override flags.
                 let flags = [0xe0, 0, 0, 0];
                 let body = [&flags[..], &target.octets(), &option::TARGET_CARD, &Router::CARD.0];
                 let ends = (target, self.source);
@@ -77,7 +76,7 @@ impl<'a> Packet<'a> {
         }
     }
 
-    /// With one hop less, if it has one left.
+    /// The packet with its hop limit decremented, unless that is exhausted.
     pub(super) fn passed_on(&self) -> Option<Vec<u8>> {
         let mut bytes = self.bytes.to_vec();
         bytes[HOP_LIMIT_AT] = bytes[HOP_LIMIT_AT].checked_sub(1).filter(|left| *left > 0)?;
@@ -90,7 +89,7 @@ pub(super) fn prefix(subnet: u8) -> Ipv6Addr {
     Ipv6Addr::new(0xfd77, 0, 0, subnet.into(), 0, 0, 0, 0)
 }
 
-/// The frame that tells all machines of a subnet of their router, and of a prefix from which they make addresses that never end.
+/// Builds a router advertisement with a SLAAC prefix of infinite lifetime.
 pub(super) fn advertisement(subnet: u8) -> Vec<u8> {
     let (hop_limit, no_dhcp, timers_as_you_like) = (64, 0, [0; 8]);
     let (length, on_link_and_autonomous, for_ever) = (64, 0xc0, [0xff; 8]);
@@ -109,7 +108,7 @@ pub(super) fn advertisement(subnet: u8) -> Vec<u8> {
     icmp(group(ALL_NODES), (LINK_LOCAL, ALL_NODES), message::ROUTER_ADVERTISEMENT, &body.concat())
 }
 
-/// The frame that asks who has an address.
+/// Builds a neighbour solicitation.
 pub(super) fn solicitation(target: Ipv6Addr) -> Vec<u8> {
     let [.., high, low] = target.segments();
     let asked = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low);
@@ -121,13 +120,13 @@ fn icmp(to: MacAddress, ends: (Ipv6Addr, Ipv6Addr), kind: u8, body: &[u8]) -> Ve
     let addresses = [ends.0.octets(), ends.1.octets()].concat();
     let length = u16::try_from(body.len() + 4).unwrap_or(u16::MAX).to_be_bytes();
     let sum = checksum(&[&addresses[..], &length, &[0, ICMP, kind, 0], body].concat());
-    // Neighbour discovery is believed only with all hops left.
+    // NDP requires a hop limit of 255.
     let header = [0x60, 0, 0, 0, length[0], length[1], ICMP, u8::MAX];
     let packet = [&header[..], &addresses, &[kind, 0], &sum.to_be_bytes(), body];
     frame(to, EthernetProtocol::Ipv6, &packet.concat())
 }
 
-/// RFC 1071.
+/// The Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks(2).map(|it| u16::from_be_bytes([it[0], *it.get(1).unwrap_or(&0)]));
     !words.fold(0, |sum: u16, word| {
@@ -136,7 +135,7 @@ fn checksum(bytes: &[u8]) -> u16 {
     })
 }
 
-/// RFC 2464, 7.
+/// The multicast MAC address of an IPv6 group (RFC 2464, 7).
 fn group(address: Ipv6Addr) -> MacAddress {
     let [.., a, b, c, d] = address.octets();
     MacAddress([0x33, 0x33, a, b, c, d])

@@ -1,5 +1,5 @@
-//! Address translation of the strict sort (RFC 4787: mapping and filtering depend on the other end's address and port). Every flow gets
-//! a port that it has not chosen, only its other end may answer, and a silent one is forgotten. TCP and UDP pass, and no fragments.
+//! Symmetric NAT (RFC 4787: address- and port-dependent mapping and filtering). Source ports are not preserved, and idle mappings expire.
+//! Only unfragmented TCP and UDP pass.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use smoltcp::wire::{IpProtocol, Ipv4Packet, TcpPacket, UdpPacket};
 
-/// TEST-NET-1 (RFC 5737); the last number is the hidden subnet's.
+/// The external prefix, TEST-NET-1 (RFC 5737). The last octet is the subnet number.
 const OUTSIDE: [u8; 3] = [192, 0, 2];
 const FIRST_PORT: u16 = 20_000;
-/// Less than RFC 4787 asks for, as in many routers that are sold.
+/// The UDP mapping timeout. Like that of many real routers, it is shorter than RFC 4787 requires.
 const DATAGRAMS_SILENCE: Duration = Duration::from_secs(60);
 const CONNECTIONS_SILENCE: Duration = Duration::from_secs(3600);
 
@@ -23,22 +23,22 @@ struct Flow {
     remote: SocketAddrV4,
 }
 
-/// The flows that were begun from inside.
+/// The NAT mapping table.
 #[derive(Debug, Default)]
 pub(super) struct Nat {
     ports: BTreeMap<Flow, u16>,
-    /// By outside port, each with the time at which it is forgotten.
+    /// Flows and their expiry times by external port.
     flows: BTreeMap<u16, (Flow, Duration)>,
     last_port: u16,
 }
 
-/// Whether hidden machines are seen as this.
+/// Returns whether this is an external NAT address.
 pub(super) fn is_outside_address(address: Ipv4Addr) -> bool {
     address.octets().starts_with(&OUTSIDE)
 }
 
 impl Nat {
-    /// Gives a packet of a hidden subnet its outside source; `None` if it does not pass.
+    /// Translates an outgoing packet's source. Returns `None` to drop it.
     pub(super) fn leave(&mut self, now: Duration, subnet: u8, packet: &mut Packet) -> Option<()> {
         let (inside, remote) = ends(packet)?;
         let flow = Flow { protocol: packet.next_header(), inside, remote };
@@ -51,7 +51,7 @@ impl Nat {
         rewrite(packet, SocketAddrV4::new(Ipv4Addr::new(a, b, c, subnet), port), remote)
     }
 
-    /// Gives an answer its inside destination; `None` if it is none.
+    /// Translates a reply's destination. Returns `None` if it matches no mapping.
     pub(super) fn enter(&self, now: Duration, packet: &mut Packet) -> Option<()> {
         let (remote, outside) = ends(packet)?;
         let flow = self.flow(now, outside.port())?;
@@ -63,7 +63,7 @@ impl Nat {
         self.flows.get(&port).filter(|(_, end)| now < *end).map(|(flow, _)| *flow)
     }
 
-    /// Ports are given in a ring, and who had one a round ago loses it.
+    /// Allocates external ports cyclically, evicting a port's previous flow.
     fn open(&mut self, flow: Flow) -> u16 {
         self.last_port = self.last_port.wrapping_add(1).max(FIRST_PORT);
         let port = self.last_port;
@@ -77,7 +77,7 @@ impl Nat {
     }
 }
 
-/// Source and destination, of a packet that has ports and is whole.
+/// The source and destination of an unfragmented TCP or UDP packet.
 fn ends(packet: &Packet) -> Option<(SocketAddrV4, SocketAddrV4)> {
     let has_ports = matches!(packet.next_header(), IpProtocol::Tcp | IpProtocol::Udp);
     let is_whole = !packet.more_frags() && packet.frag_offset() == 0;

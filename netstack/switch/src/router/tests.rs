@@ -1,4 +1,4 @@
-//! What Linux makes of the router's frames is shown by `vm::traffic` and the story `subnets`.
+//! Router unit tests. `vm::traffic` and the `subnets` end-to-end scenario test the router against Linux.
 
 use std::net::SocketAddrV4;
 
@@ -7,7 +7,7 @@ use crate::PortConfig;
 use crate::fabric::{Delivery, Fabric, LinkCondition};
 
 const GATEWAY: &str = "10.77.0.1:53";
-/// On the LAN, on a subnet of its own, and behind NAT.
+/// One machine on the LAN, one on its own subnet, and one behind NAT.
 const MACHINES: [&str; 3] = ["10.77.0.10:7", "10.77.1.11:7", "10.77.2.12:7"];
 const GATEWAY_PORT: usize = 3;
 
@@ -15,7 +15,7 @@ fn end(text: &str) -> SocketAddrV4 {
     text.parse().expect("an address and a port")
 }
 
-/// A fabric whose router has heard of everybody.
+/// A switch whose router has learned all neighbours.
 fn fabric() -> Fabric {
     let port = |text| PortConfig {
         mac: EVERYBODY,
@@ -64,7 +64,7 @@ fn datagram(to: MacAddress, from: &str, destination: &str) -> Vec<u8> {
     frame(to, EthernetProtocol::Ipv4, &packet.concat())
 }
 
-/// By which port a datagram that is given to the router leaves, and from whom it seems to be.
+/// Routes a datagram and returns its egress port and apparent source.
 fn routed(
     fabric: &mut Fabric,
     seconds: u64,
@@ -80,7 +80,7 @@ fn routed(
 }
 
 #[test]
-fn calls_end_at_the_router_but_those_for_an_address() {
+fn only_dhcp_broadcasts_cross_subnets() {
     let mut fabric = fabric();
     let mut hearers = |to| -> Vec<usize> {
         let call = datagram(EVERYBODY, MACHINES[1], to);
@@ -101,7 +101,7 @@ fn subnets_reach_each_other_unless_their_link_is_cut() {
 }
 
 #[test]
-fn behind_nat_come_only_answers_and_only_in_time() {
+fn nat_admits_only_replies_before_the_timeout() {
     let mut fabric = fabric();
     assert_eq!(routed(&mut fabric, 0, 0, [MACHINES[0], MACHINES[2]]), None);
     let (_, seen) = routed(&mut fabric, 0, 2, [MACHINES[2], MACHINES[0]]).expect("it leaves");
@@ -115,7 +115,7 @@ fn behind_nat_come_only_answers_and_only_in_time() {
 }
 
 #[test]
-fn each_open_subnet_is_told_its_prefix() {
+fn untranslated_subnets_receive_their_ipv6_prefix() {
     let mut out = Vec::new();
     fabric().release(Duration::ZERO, &mut out);
     let told: Vec<_> = out.iter().map(|it| (it.to.0, it.frame.last_chunk().copied())).collect();

@@ -1,4 +1,4 @@
-//! The child: one request after the other, until the parent is gone.
+//! Main loop of a CEL worker process. Serves requests one at a time until the parent closes the socket.
 
 use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write as _};
@@ -12,10 +12,10 @@ use crate::sandbox::{CpuTimer, confine};
 use crate::validation_rules::{self, Node};
 use crate::wire::{self, EvaluationResult, Request};
 
-/// Parser and evaluation recurse. Only what is touched of it is memory.
+/// The parser and the evaluator are recursive. Only stack pages that are touched use memory.
 const STACK_BYTES: usize = 32 << 20;
 
-/// All that a child does. Its standard input is a socket, on which it also answers.
+/// Entry point of a CEL worker process. Standard input is a socket that carries both requests and responses.
 #[must_use]
 pub fn serve() -> ExitCode {
     let _ = nix::sys::prctl::set_name(c"cel");

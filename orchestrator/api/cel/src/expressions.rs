@@ -1,6 +1,6 @@
-//! Expressions in CEL, which users write into rules, conditions and policies.
+//! Interface for evaluating user-supplied CEL expressions in validation rules, match conditions and admission policies.
 //!
-//! Nothing here parses or runs one: that can take for ever and can panic, so it is done in a process of its own.
+//! Parsing and evaluation can run forever or panic, so they happen in a separate process and not in this module.
 
 use std::sync::Arc;
 
@@ -8,23 +8,23 @@ use futures::future::BoxFuture;
 use podium_types::validation::Cause;
 use serde_json::{Map, Value};
 
-/// What understands CEL.
+/// A CEL evaluator.
 pub trait CelEngine: Send + Sync {
-    /// Says of each expression why it cannot be run with variables of these names, if it cannot. A name may also be one of
-    /// the `variables.NAME`, or that of objects which may be made: `Object`, `JSONPatch`.
+    /// Compiles each expression with the given variables declared, and returns its error, if any. A declared name may also be a
+    /// `variables.NAME` or a constructible type (`Object`, `JSONPatch`).
     fn check<'a>(
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>>;
 
-    /// Gives the value of each expression, or why it has none.
+    /// Returns the value or the evaluation error of each expression.
     fn evaluate<'a>(
         &'a self,
         evaluation: &'a Evaluation,
     ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>>;
 
-    /// The same for expressions that may ask `authorizer`.
+    /// Evaluates expressions that may use the `authorizer` variable.
     fn evaluate_with<'a>(
         &'a self,
         evaluation: &'a Evaluation,
@@ -33,8 +33,8 @@ pub trait CelEngine: Send + Sync {
         self.evaluate(evaluation)
     }
 
-    /// What the `x-kubernetes-validations` of a schema have against an object, in the place of `old` if there is one.
-    /// The schema is read once for as long as it is the same `Arc`.
+    /// Validates an object against a schema's `x-kubernetes-validations` and returns the violations. `old` is the previous object in an
+    /// update. The parsed schema is cached by `Arc` identity.
     fn judge<'a>(
         &'a self,
         schema: &'a Arc<Value>,
@@ -43,35 +43,36 @@ pub trait CelEngine: Send + Sync {
     ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>>;
 }
 
-/// What `authorizer` is in an expression.
+/// Backend of the CEL `authorizer` variable.
 pub trait CelAuthorizer: Send + Sync {
-    /// The status of a SubjectAccessReview with this spec. One that names no user is about who makes the request.
+    /// Returns the status of a SubjectAccessReview with this spec. A spec without a user refers to the requesting user.
     fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value>;
 }
 
-/// Expressions, and all that they can see.
+/// CEL expressions to evaluate, with their inputs.
 #[derive(Debug, Clone, Default)]
 pub struct Evaluation {
-    /// By name: `object`, `request`.
+    /// Input values by name, such as `object` and `request`.
     pub bindings: Map<String, Value>,
-    /// Names and expressions of what is seen as `variables.NAME`. Each sees those before it.
+    /// Name and expression of each `variables.NAME`. A variable can refer to the ones before it.
     pub variables: Vec<(String, String)>,
-    /// Whose values are wanted.
     pub expressions: Vec<String>,
 }
 
-/// That no answer came: the expressions took too much time or memory, or there is nobody to run them.
+/// Evaluation was aborted: it exceeded the time or memory limit, or no evaluator is available.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct EvaluationAborted(pub String);
 
-/// A server that runs no expressions, as in the simulator.
+/// An evaluator that rejects every request, as used in the simulator.
 #[derive(Debug, Default)]
 pub struct NoCelEngine;
 
 impl NoCelEngine {
     fn refuse<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, EvaluationAborted>> {
-        Box::pin(async { Err(EvaluationAborted("this server runs no expressions".to_owned())) })
+        Box::pin(async {
+            Err(EvaluationAborted("CEL evaluation is not available on this server".to_owned()))
+        })
     }
 }
 

@@ -1,10 +1,10 @@
-//! CEL as Kubernetes has it.
+//! Interpreter for Kubernetes' dialect of CEL (Common Expression Language).
 //!
-//! The parser, the values and Kubernetes' functions are the library's. The walk over an expression is ours ([`scope`]): the
-//! library's copies all below a field whenever it is selected, takes a field of what has none for `false`, and knows no types as
-//! values, no objects (`JSONPatch{…}`), no macros of two variables and nothing that is computed only if it is used.
+//! The parser, the value types and the Kubernetes functions come from the CEL library. The AST evaluator ([`scope`]) is Podium's own,
+//! because the library's deep-copies a field on every selection, returns `false` for a field of a value that has no fields, and lacks type
+//! values, object literals (`JSONPatch{…}`), two-variable macros and lazy evaluation.
 //!
-//! Nothing knows types before it runs: a field that no schema has is an error when it is selected.
+//! There is no static type checking: selecting a field that is not in the schema fails at run time.
 
 mod authorizer;
 mod check;
@@ -29,29 +29,29 @@ use regex::Regex;
 
 pub(crate) use scope::Scope;
 
-/// A value, or why there is none.
+/// A CEL value or an evaluation error.
 pub(crate) type Outcome = Result<Value, String>;
 
-/// Kubernetes' limit, which is in characters.
+/// Kubernetes has the same limit, but counts characters.
 const EXPRESSION_BYTES_MAX: usize = 100_000;
-/// More than the rules of all of a large cluster's definitions. Beyond it, all are parsed anew.
+/// Size of the program cache, which exceeds the number of CRD rules in a large cluster. A full cache is cleared.
 const PROGRAMS_MAX: usize = 4096;
 const PATTERNS_MAX: usize = 256;
-/// An error may quote a value, which may be a whole object.
+/// Errors are truncated because they may quote an entire object.
 const ERROR_CHARACTERS_MAX: usize = 1000;
 const NO_OVERLOAD: &str = "no such overload";
 
-/// The functions, and what was parsed before.
+/// The CEL function library, with caches of parsed expressions and compiled regular expressions.
 pub(crate) struct Interpreter {
     library: Context<'static>,
     programs: RefCell<HashMap<String, Rc<Program>>>,
     patterns: RefCell<HashMap<String, Rc<Regex>>>,
 }
 
-/// An expression that was parsed.
+/// A parsed CEL expression.
 pub(crate) struct Program {
     tree: IdedExpr,
-    /// Whether it names `oldSelf`.
+    /// Whether the expression refers to `oldSelf`.
     pub(crate) is_transition: bool,
 }
 
@@ -61,7 +61,7 @@ impl Interpreter {
         Self { library, programs: RefCell::default(), patterns: RefCell::default() }
     }
 
-    /// Whether an expression parses, and names only these variables and functions that exist.
+    /// Checks that an expression parses and refers only to `variables` and to known functions.
     pub(crate) fn check(&self, expression: &str, variables: &[String]) -> Result<(), String> {
         let program = self.program(expression)?;
         let Some(name) = check::undeclared(self, &program.tree, variables).into_iter().next()
@@ -74,7 +74,9 @@ impl Interpreter {
     pub(crate) fn program(&self, expression: &str) -> Result<Rc<Program>, String> {
         remembered(&self.programs, PROGRAMS_MAX, expression, || {
             if expression.len() > EXPRESSION_BYTES_MAX {
-                return Err(format!("compilation failed: over {EXPRESSION_BYTES_MAX} bytes"));
+                return Err(format!(
+                    "compilation failed: expression is longer than {EXPRESSION_BYTES_MAX} bytes"
+                ));
             }
             let tree =
                 Parser::new().enable_optional_syntax(true).parse(&preprocess::plain(expression));
@@ -138,7 +140,7 @@ fn remembered<Made>(
     Ok(made)
 }
 
-/// An error of the library in the words of Kubernetes' CEL.
+/// Formats a library error with the wording of Kubernetes' CEL.
 fn said(error: &ExecutionError) -> String {
     match error {
         ExecutionError::NoSuchOverload

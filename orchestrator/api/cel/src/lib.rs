@@ -1,12 +1,12 @@
-//! Expressions in CEL, run where they can do no harm.
+//! Sandboxed evaluation of CEL (Common Expression Language) expressions.
 //!
 //! ```text
 //!  node: pipeline ─► Pool ── a socket each ──► up to four children (`node cel`): serve ─► language, rules
 //! ```
 //!
-//! Users write expressions. One can take for ever, or all memory, and the parser can panic; so they are parsed and run in
-//! processes that have nothing else, may do nothing else, and are ended by the kernel at their [`Limits`]. The request that a
-//! child dies of is told so, and the next one gets another child. A cluster without expressions has no child.
+//! A user-supplied expression can run forever, exhaust memory or make the parser panic. Expressions are therefore parsed and evaluated in
+//! dedicated, unprivileged worker processes, which the kernel kills when they exceed their [`Limits`]. A request that kills a worker gets
+//! an error, and the next request gets another worker. A cluster that uses no CEL starts no workers.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -26,27 +26,27 @@ use serde::{Deserialize, Serialize};
 pub use child::serve;
 pub use pool::Pool;
 
-/// The argument with which a program of ours is a child, and has to call [`serve`].
+/// Command-line argument that starts a Podium binary as a CEL worker. The binary must then call [`serve`].
 pub const ROLE: &str = "cel";
 
-/// What expressions may cost.
+/// Resource limits for CEL evaluation.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Limits {
-    /// Of a processor, for one request. What others take of the machine does not count.
+    /// CPU time per request. Load from other processes does not count.
     pub processor_time: Duration,
-    /// How long a request waits for its turn, and then for its answer.
+    /// Timeout for waiting in the queue, and again for the response.
     pub patience: Duration,
-    /// Of one child.
+    /// Memory limit per worker.
     pub memory_bytes: u64,
-    /// A child that had nothing to do for so long is ended.
+    /// Idle time after which a worker is terminated.
     pub idle: Duration,
 }
 
 impl Limits {
-    /// For a machine that can spare so much memory for a child.
+    /// Returns limits for a machine that can spare `memory_bytes` per worker.
     #[must_use]
     pub fn within(memory_bytes: u64) -> Self {
-        /// Its stack, and an object of a megabyte.
+        /// Enough for the worker's stack and an object of one megabyte.
         const LEAST_BYTES: u64 = 96 << 20;
         let usual = Self::default();
         Self { memory_bytes: memory_bytes.clamp(LEAST_BYTES, usual.memory_bytes), ..usual }
@@ -56,10 +56,10 @@ impl Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            // Kubernetes' budget for an object is about one second of a server's; ours are also small boards.
+            // Kubernetes' cost budget per object is about one second on a server. Podium also runs on small boards.
             processor_time: Duration::from_secs(2),
             patience: Duration::from_secs(30),
-            // The largest object and the one before it, each as JSON and as values, many times over.
+            // Many times the size of the largest object and its old version, each as JSON and as CEL values.
             memory_bytes: 256 << 20,
             idle: Duration::from_secs(300),
         }

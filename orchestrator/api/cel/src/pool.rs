@@ -1,4 +1,4 @@
-//! The parent: children when they are needed, and none when they are not. Who gets one when is decided in [`fair_queue`].
+//! Pool of CEL worker processes, started on demand and terminated when idle. Fair queuing is in [`fair_queue`].
 
 mod fair_queue;
 mod process;
@@ -22,12 +22,12 @@ use crate::wire::{self, EvaluationResult, Request, RuleViolation};
 use fair_queue::{FairQueue, FlowKey};
 use process::{Process, WorkerFailure};
 
-/// So many are parsed in one request: a definition may have a thousand, and each request has its own time.
+/// Expressions compiled per request. A CRD may have a thousand, and the CPU time limit applies per request.
 const CHECKED_AT_ONCE: usize = 16;
-/// What one evaluation may ask the authorizer. Kubernetes' budget is enough for 28.
+/// Maximum authorization checks per evaluation. Kubernetes' cost budget allows 28.
 const QUESTIONS_MAX: usize = 32;
 
-/// Runs expressions in children of this program.
+/// Evaluates CEL expressions in child processes that run the current executable.
 pub struct Pool(Arc<Shared>);
 
 struct Shared {
@@ -39,14 +39,14 @@ struct Shared {
 
 #[derive(Default)]
 struct IdleWorkers {
-    /// And since when; the last to have worked is the next, so that the others can end.
+    /// Idle workers and when each became idle. Reused in LIFO order so that surplus workers time out.
     children: Vec<(Process, Instant)>,
-    /// Whether a task waits to end them.
+    /// Whether the task that terminates idle workers is running.
     is_watched: bool,
 }
 
 impl Pool {
-    /// With these arguments, this very program has to call [`serve`](crate::serve). Nothing is started yet.
+    /// Creates an empty pool. When started with `arguments`, the current executable must call [`serve`](crate::serve).
     #[must_use]
     pub fn new(arguments: &[&str], limits: Limits) -> Self {
         let arguments = arguments.iter().map(OsString::from).collect();
@@ -58,7 +58,7 @@ impl Pool {
         }))
     }
 
-    /// The ids of the children that wait for work.
+    /// Returns the PIDs of the idle workers.
     #[must_use]
     pub fn idle_children(&self) -> Vec<u32> {
         self.0.idle().children.iter().filter_map(|(child, _)| child.id()).collect()
@@ -74,7 +74,7 @@ impl Pool {
         let turn = turn.map_err(|_| WorkerFailure::Crowded)?;
         let (shared, request, schema) =
             (Arc::clone(&self.0), wire::frame(request), schema.cloned());
-        // It goes on if the client leaves: else leaving would be a way to end children, and never to be found out.
+        // Continue even if the client disconnects. Otherwise a client could kill workers by disconnecting, and never be penalized.
         let exchange = tokio::spawn(async move {
             let answer = shared.exchange(&request, schema.as_ref()).await;
             if let Err(end) = &answer
@@ -108,7 +108,7 @@ impl Pool {
             match self.check_some(some, variables).await {
                 Ok(found) if found.len() == some.len() => faults.extend(found),
                 Ok(_) => return Err(WorkerFailure::Crashed),
-                // One of them ends the parser. The first that does is named, and those behind it are not looked at.
+                // An expression in this batch crashes the parser. Report the first one that does, and skip the rest.
                 Err(WorkerFailure::Crashed) if some.len() > 1 => at_once = 1,
                 Err(WorkerFailure::Crashed) => {
                     faults.push(Some("compilation failed: Syntax error".to_owned()));
@@ -188,7 +188,7 @@ impl Shared {
         });
     }
 
-    /// Ends those whose time is over, and says when the next one's is.
+    /// Terminates workers that reached the idle timeout, and returns the next deadline.
     fn sweep(&self) -> Option<Instant> {
         let mut idle = self.idle();
         idle.children.retain(|(_, since)| since.elapsed() < self.limits.idle);

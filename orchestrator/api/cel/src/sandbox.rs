@@ -1,4 +1,4 @@
-//! What a child gives up before it reads a word of a user's, and the clock that ends it.
+//! Sandbox of a CEL worker process: resource limits and dropped privileges, applied before any user input is read, and a CPU time limit.
 
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 
-/// Owns nothing on a machine.
+/// UID and GID of `nobody`, which owns no files on a machine.
 const NOBODY: u32 = 65_534;
 
-/// Leaves the calling thread its socket, so much memory and nothing else: no privilege, no other file, no other process.
+/// Restricts the calling thread to its socket and `memory_bytes` of memory. It loses all privileges and cannot open files or create
+/// processes.
 pub(crate) fn confine(memory_bytes: u64) -> nix::Result<()> {
-    // The node is the last to go when memory runs out, and its children would be so too.
+    // The node process is the OOM killer's last choice, and workers would inherit that protection.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     setrlimit(Resource::RLIMIT_DATA, memory_bytes, memory_bytes)?;
     if Uid::effective().is_root() {
@@ -29,7 +30,7 @@ pub(crate) fn confine(memory_bytes: u64) -> nix::Result<()> {
     prctl::set_no_new_privs()
 }
 
-/// Has the kernel kill this process when it has computed for too long. Any other signal might have come ignored from the parent.
+/// CPU timer that makes the kernel send SIGKILL to this process. Any other signal could have been inherited as ignored.
 pub(crate) struct CpuTimer(Timer);
 
 impl CpuTimer {
@@ -39,7 +40,7 @@ impl CpuTimer {
         Timer::new(ClockId::CLOCK_PROCESS_CPUTIME_ID, event).map(Self)
     }
 
-    /// So much from now on, whatever was left.
+    /// Resets the remaining CPU time to `time`.
     pub(crate) fn grant(&mut self, time: Duration) -> nix::Result<()> {
         self.0.set(Expiration::OneShot(time.into()), TimerSetTimeFlags::empty())
     }

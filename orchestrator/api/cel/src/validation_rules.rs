@@ -1,7 +1,8 @@
-//! The `x-kubernetes-validations` of a schema, held against an object (KEP-2876, and KEP-4008 for ratcheting).
+//! Evaluation of CRD validation rules, `x-kubernetes-validations` (KEP-2876, and KEP-4008 for ratcheting).
 //!
-//! A value has an old one if the way to it leads through objects, maps and lists of the type `map` only. A rule that names
-//! `oldSelf` runs only then, unless it says `optionalOldSelf`. Any other rule has nothing against a value that did not change.
+//! A value is correlated with an old value only if its path consists of objects, maps and lists of type `map`. A transition rule, which
+//! refers to `oldSelf`, runs only for such values unless it sets `optionalOldSelf`. Failures of other rules are ignored for unchanged
+//! values.
 
 mod schema;
 #[cfg(test)]
@@ -19,9 +20,9 @@ use crate::wire::RuleViolation;
 pub(crate) use schema::Node;
 use schema::Rule;
 
-/// Nobody reads more, and an object can break a rule with each of its items.
+/// Limit on reported violations, since every item of an object can violate a rule.
 const OBJECTIONS_MAX: usize = 100;
-/// Kubernetes' limit for what a `messageExpression` gives.
+/// Kubernetes' size limit for the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 pub(crate) fn judge(
@@ -38,12 +39,12 @@ pub(crate) fn judge(
     judge.objections
 }
 
-/// A value, and what was in its place.
+/// A value and its correlated old value.
 #[derive(Clone, Copy)]
 struct Change<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
-    /// The nearest list around it whose items have no old ones, and what that was.
+    /// The new and old value of the nearest enclosing list whose items cannot be correlated.
     around: Option<(&'a Value, &'a Value)>,
 }
 
@@ -165,7 +166,7 @@ fn child(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
-/// The object itself is named as Go prints it.
+/// Formats a field path. The root is `<nil>`, as Go prints it.
 fn field(path: &str) -> String {
     if path.is_empty() { "<nil>" } else { path }.to_owned()
 }

@@ -1,5 +1,5 @@
-//! What parent and child say: frames of JSON behind their length. First the parent says the [`Limits`](crate::Limits), then each
-//! request gets one answer. Both are the same program, so there are no versions.
+//! Protocol between the parent and a CEL worker: length-prefixed JSON frames. The parent first sends the [`Limits`](crate::Limits), then
+//! each request gets one response. Both sides run the same binary, so the protocol is unversioned.
 
 use std::borrow::Cow;
 
@@ -7,35 +7,35 @@ use podium_types::validation::{Cause, CauseReason};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// No answer is longer: twice the largest object.
+/// Maximum response size: twice the largest object.
 pub(crate) const ANSWER_BYTES_MAX: usize = 6 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request<'a> {
-    /// Answered by `Vec<Option<String>>`.
+    /// The response is a `Vec<Option<String>>`.
     Check { expressions: Cow<'a, [String]>, variables: Vec<String> },
-    /// Answered by [`EvaluationResult`].
+    /// The response is an [`EvaluationResult`].
     Evaluate {
         bindings: Cow<'a, Map<String, Value>>,
         variables: Cow<'a, [(String, String)]>,
         expressions: Cow<'a, [String]>,
-        /// What the authorizer has said so far, to which question; `None` where there is none.
+        /// The authorization checks decided so far, with their results. `None` if there is no authorizer.
         decisions: Option<Cow<'a, [(Value, Value)]>>,
     },
-    /// A schema to be known by this number from now on; with `alone`, in the place of all others. Answered by `()`.
+    /// Caches a schema under `number`. With `alone`, clears the cache first. The response is `()`.
     Learn { number: usize, schema: Cow<'a, Value>, alone: bool },
-    /// Answered by `Vec<Objection>`.
+    /// The response is a `Vec<Objection>`.
     Judge { schema: usize, object: Cow<'a, Value>, old: Option<Cow<'a, Value>> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EvaluationResult {
     pub(crate) values: Vec<Result<Value, String>>,
-    /// For the authorizer. If there are any, the values do not count: the parent asks, and sends the request again.
+    /// Pending authorization checks. If there are any, the parent discards the values, runs the checks and resends the request.
     pub(crate) questions: Vec<Value>,
 }
 
-/// A [`Cause`], with the reason as a rule names it.
+/// Wire form of a [`Cause`], with the reason as written in the rule.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RuleViolation {
     pub(crate) reason: String,

@@ -1,4 +1,4 @@
-//! Real children, and what ends them.
+//! Tests of real CEL worker processes and their resource limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn an_expression_that_never_ends_is_stopped_and_the_next_one_works() {
+async fn endless_expression_is_stopped_and_pool_recovers() {
     let pool =
         cel::pool(Limits { processor_time: Duration::from_millis(700), ..Limits::default() });
     let stopped = value(&pool, ENDLESS).await.expect_err("it never ends");
@@ -42,7 +42,7 @@ async fn an_expression_that_never_ends_is_stopped_and_the_next_one_works() {
 }
 
 #[tokio::test]
-async fn expressions_that_never_end_hold_up_no_others() {
+async fn endless_expressions_do_not_block_other_requests() {
     let long = Duration::from_secs(600);
     let pool = cel::pool(Limits { processor_time: long, ..Limits::default() });
     let endless = join_all((0..20).map(|_| value(&pool, ENDLESS)));
@@ -59,7 +59,7 @@ async fn expressions_that_never_end_hold_up_no_others() {
 }
 
 #[tokio::test]
-async fn an_expression_that_takes_all_memory_is_stopped_and_the_next_one_works() {
+async fn expression_over_memory_limit_is_stopped_and_pool_recovers() {
     let pool = cel::pool(Limits { memory_bytes: 96 << 20, ..Limits::default() });
     let doubled =
         |times| format!("size(['0123456789abcdef']{}[0])", ".map(s, s + s)".repeat(times));
@@ -71,7 +71,7 @@ async fn an_expression_that_takes_all_memory_is_stopped_and_the_next_one_works()
 }
 
 #[tokio::test]
-async fn what_cannot_be_parsed_is_named_whatever_it_does_to_the_parser() {
+async fn syntax_errors_are_reported_even_if_the_parser_crashes() {
     let pool = cel::pool(Limits::default());
     let deep = format!("{}1{}", "(".repeat(20_000), ")".repeat(20_000));
     for bad in ["1 +", "", "a.", "{1:", "'", "has(1)", "a b", "[1,,]", "ä", "a.all(1, 2)", &deep] {
@@ -84,7 +84,7 @@ async fn what_cannot_be_parsed_is_named_whatever_it_does_to_the_parser() {
 }
 
 #[tokio::test]
-async fn a_child_has_no_privileges_and_can_open_nothing() {
+async fn worker_is_unprivileged_and_cannot_open_files() {
     let pool = cel::pool(Limits::default());
     value(&pool, "1").await.expect("a value");
     let folder = format!("/proc/{}", pool.idle_children()[0]);
@@ -103,7 +103,7 @@ async fn a_child_has_no_privileges_and_can_open_nothing() {
 }
 
 #[tokio::test]
-async fn there_is_no_child_before_it_is_needed_and_none_long_after() {
+async fn workers_start_on_demand_and_exit_when_idle() {
     let pool = cel::pool(Limits { idle: Duration::from_millis(200), ..Limits::default() });
     for _ in 0..2 {
         assert_eq!(pool.idle_children(), [0; 0]);
@@ -114,7 +114,7 @@ async fn there_is_no_child_before_it_is_needed_and_none_long_after() {
 }
 
 #[tokio::test]
-async fn each_schema_has_its_own_rules_also_in_the_place_of_one_that_is_gone() {
+async fn schema_cache_never_reuses_rules_of_a_dropped_schema() {
     let pool = cel::pool(Limits::default());
     for most in 0..20 {
         let rule = json!({"rule": format!("self.n <= {most}"), "reason": "FieldValueForbidden"});
@@ -130,7 +130,7 @@ async fn each_schema_has_its_own_rules_also_in_the_place_of_one_that_is_gone() {
 }
 
 #[tokio::test]
-async fn the_authorizer_is_asked_what_an_expression_wants_to_know_and_not_for_ever() {
+async fn authorizer_checks_are_resolved_up_to_a_limit() {
     struct Readers;
     impl CelAuthorizer for Readers {
         fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value> {
@@ -146,5 +146,5 @@ async fn the_authorizer_is_asked_what_an_expression_wants_to_know_and_not_for_ev
     let answer = pool.evaluate_with(&may("['get', 'delete']"), &Readers).await;
     assert_eq!(answer, Ok(vec![Ok(json!([true, false]))]));
     let stopped = pool.evaluate_with(&may("lists.range(99)"), &Readers).await.expect_err("many");
-    assert!(stopped.0.contains("too many checks"), "{stopped}");
+    assert!(stopped.0.contains("too many authorizer checks"), "{stopped}");
 }

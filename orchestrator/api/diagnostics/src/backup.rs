@@ -1,4 +1,4 @@
-//! The cluster's backups, as the leader has said in the BackupPlan; and a restore that was not brought to its end.
+//! Diagnosis of backups, from the BackupPlan status that the leader writes, and of unfinished restores.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY};
@@ -10,34 +10,34 @@ use crate::namespace::ObjectCache;
 use crate::summary::{changed, condition, text};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
 
-/// For each of [`CONDITIONS`]: what follows from its being false, and what to do.
+/// For each of [`CONDITIONS`]: the reason, summary and remedy to report when it is false.
 const FAILURES: [(Reason, &str, &str); 3] = [
     (
         Reason::BackupFailed,
-        "The last backup has not done all that it should",
-        "Mend that, and then `podium backup now`",
+        "The last backup failed or is incomplete",
+        "Fix the cause, then run `podium backup now`",
     ),
     (
         Reason::RehearsalFailed,
         "The latest backup cannot be restored",
-        "`podium backup now` writes everything anew, and rehearses again",
+        "Run `podium backup now`, which rewrites all data and repeats the restore test",
     ),
     (
         Reason::BackupFailed,
-        "Not all workers have a recent copy of the state",
-        "Bring them back, and then `podium backup now`",
+        "Not all workers have a recent copy of the cluster state",
+        "Bring the workers back online, then run `podium backup now`",
     ),
 ];
 
-/// The worst that is to be said, also if there is no plan.
+/// Returns the most severe backup or restore diagnosis, even if there is no BackupPlan.
 pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("BackupPlan", "", CLUSTER);
     let mark = inquiry.look.state.get(RESTORE_KEY).and_then(|it| serde_json::from_slice(it).ok());
     if let Some(mark) = mark.filter(|it: &Value| it["phase"] != "Done") {
-        let because = format!("the restore of {} is not done", word(text(&mark, &["backup"])));
+        let because = format!("the restore of {} has not finished", word(text(&mark, &["backup"])));
         let finding =
             Finding::new(Reason::Restoring, because, "Wait for `podium restore`, or run it again");
-        return finding.with(Severity::Critical).told(&about, "No controller runs");
+        return finding.with(Severity::Critical).told(&about, "No controllers are running");
     }
     let system = inquiry.get(resources::NAMESPACES, "", namespace::SYSTEM);
     if system.is_some_and(|it| restore_hold::is_held(&it)) {
@@ -48,12 +48,11 @@ pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
         );
     }
     let Some(plan) = inquiry.get(resources::BACKUP_PLANS, "", CLUSTER) else {
-        return Trouble { cause: "No backups are planned.".to_owned(), ..about.fine("") };
+        return Trouble { cause: "No backups are scheduled.".to_owned(), ..about.fine("") };
     };
     if plan["spec"]["suspend"] == true {
-        let next =
-            "Set spec.suspend to false, once no other cluster writes to its folder of the bucket";
-        return Finding::new(Reason::Paused, "the plan is suspended", next)
+        let next = "Set spec.suspend to false once no other cluster writes to the same prefix in the bucket";
+        return Finding::new(Reason::Paused, "the BackupPlan is suspended", next)
             .told(&about, "No backups are taken");
     }
     let failure = |(kind, (reason, what, next)): (&str, (Reason, &str, &str))| {
@@ -68,5 +67,5 @@ pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
         .into_iter()
         .zip(FAILURES)
         .find_map(failure)
-        .unwrap_or_else(|| about.fine("is followed"))
+        .unwrap_or_else(|| about.fine("is active"))
 }

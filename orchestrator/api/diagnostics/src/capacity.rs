@@ -1,4 +1,4 @@
-//! Whether the cluster has outgrown something: its leader, or its pod network.
+//! Diagnosis of cluster capacity limits: an overloaded leader and pod CIDR exhaustion.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -14,39 +14,42 @@ use crate::trouble::{Finding, ObjectRef, Trouble, quote};
 pub(crate) const CONTROLLERS: &str = "controllers";
 pub(crate) const POD_NETWORK: &str = "pod-network";
 
-/// A pod network is nearly full when no more than one in so many of its parts is free.
+/// The pod network is nearly full when at most one in this many pod CIDRs is free.
 const NEARLY: usize = 10;
 
-/// Whether they keep up, as the leader says in its Lease. Everybody may know that they do not; by how much tells of others' pods.
+/// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog, but its size would
+/// leak information about other tenants' pods.
 pub(crate) fn controllers(inquiry: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", CONTROLLERS);
     let lease = inquiry.get(resources::LEASES, SYSTEM, LEADER).unwrap_or_default();
     let Some(note) = annotation(&lease, BEHIND) else {
-        return Trouble { cause: "The controllers keep up.".to_owned(), ..about.fine("") };
+        return Trouble { cause: "The controllers are keeping up.".to_owned(), ..about.fine("") };
     };
     let far = if inquiry.look.sees_all { format!(" {}", quote(note)) } else { String::new() };
-    let next = "Wait: what runs goes on, and the oldest work is done first. If it lasts, ask for less, or give the voters faster processors";
+    let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this persists, reduce the load or \
+     give the voters faster CPUs";
     let finding = Finding::new(Reason::Overloaded, format!("its leader is behind{far}"), next);
-    finding.told(&about, "More is asked of the cluster than it can do at once")
+    finding.told(&about, "The cluster's controllers are overloaded")
 }
 
-/// Whether it has parts for more nodes.
+/// Checks whether the pod network has pod CIDRs left for more nodes.
 pub(crate) fn pod_network(inquiry: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", POD_NETWORK);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
     let Some(network) = inquiry.look.pod_network else {
-        return fine("Nodes say themselves which addresses their pods have.".to_owned());
+        return fine("Nodes set their own pod CIDRs.".to_owned());
     };
     let room = pod_network::room(network);
     let nodes = inquiry.look.state.under(&ObjectKey::prefix(&resources::NODES, None), room).len();
-    let taken = format!("nodes have {nodes} of the {room} parts of {network}");
+    let taken = format!("nodes use {nodes} of the {room} pod CIDRs in {network}");
     let what = match room - nodes {
-        0 => "No further machine can join",
-        free if free <= room / NEARLY => "Few further machines can join",
-        _ => return fine(format!("The pod network has room: {taken}.")),
+        0 => "No more machines can join",
+        free if free <= room / NEARLY => "Only a few more machines can join",
+        _ => return fine(format!("The pod network has free capacity: {taken}.")),
     };
     let next = format!(
-        "Make it larger by the PodNetwork `cluster`, whose spec.cidr holds {network} and nothing that is in use elsewhere; or remove machines that are gone"
+        "Enlarge the pod network with the PodNetwork `cluster`, whose spec.cidr must contain {network} and no \
+         address that is in use elsewhere; or remove machines that no longer exist"
     );
     Finding::new(Reason::PodNetworkFull, taken, next).told(&about, what)
 }

@@ -1,7 +1,7 @@
-//! Servers of others that the API depends on: webhooks and APIServices.
+//! Diagnosis of the extension servers that the API server depends on: admission webhooks and APIServices.
 //!
-//! Nobody is called for this. A webhook is known to be down by its Service; one with a URL only by the pods that it has kept from
-//! being made ([`crate::rejected_pods`]).
+//! No server is contacted. A webhook's availability is derived from its Service. A failing webhook with a URL is detected only through the
+//! pod creations that it has blocked ([`crate::rejected_pods`]).
 
 use podium_types::GroupResource;
 use podium_types::kind::resources;
@@ -19,7 +19,7 @@ const KINDS: [(&str, GroupResource); 3] = [
     ("ValidatingWebhookConfiguration", resources::VALIDATING_WEBHOOK_CONFIGURATIONS),
 ];
 
-/// Whether it is one of these, in lower case.
+/// Whether the lower-case `kind` is APIService or a webhook configuration.
 pub(crate) fn is_kind(kind: &str) -> bool {
     KINDS.iter().any(|it| it.0.eq_ignore_ascii_case(kind))
 }
@@ -36,7 +36,7 @@ pub(crate) fn one(inquiry: &ObjectCache<'_>, kind: &str, name: &str) -> Option<T
     Some(examine(inquiry, kind, &inquiry.get(resource, "", name)?))
 }
 
-/// Where the webhook of this name is set up, as kubectl takes it; for those who may know.
+/// Returns the configuration that defines the named webhook, as a kubectl `kind/name`, if the user may see it.
 pub(crate) fn configuration_of(inquiry: &ObjectCache<'_>, webhook: &str) -> Option<String> {
     if !inquiry.look.sees_all || !inquiry.may_search() {
         return None;
@@ -60,11 +60,11 @@ fn examine(inquiry: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
             Finding::new(
                 Reason::APIServiceDown,
                 quote(text(available, &["message"])),
-                "Look at the log of its server.",
+                "Check the logs of the aggregated API server.",
             )
         };
         let behind = behind(inquiry, &object["spec"]["service"]).unwrap_or_else(own);
-        let next = format!("{} If it is not needed any more: {delete}", behind.next);
+        let next = format!("{} If the APIService is no longer needed: {delete}", behind.next);
         let finding = Finding { reason: Reason::APIServiceDown, next, ..behind };
         let severity = finding.severity.max(Severity::Warning);
         return finding
@@ -75,32 +75,33 @@ fn examine(inquiry: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
     let down = list_at(object, &["webhooks"]).iter().filter_map(|hook| {
         let behind = behind(inquiry, &hook["clientConfig"]["service"])?;
         let (severity, outcome) = match hook["failurePolicy"] == "Ignore" {
-            true => (Severity::Warning, "is passed over"),
-            false => (Severity::Critical, "all that it is for is refused"),
+            true => (Severity::Warning, "is being skipped"),
+            false => (Severity::Critical, "all matching requests are rejected"),
         };
         let severity =
             if behind.severity == Severity::Waiting { behind.severity } else { severity };
-        let next = format!("{} To go on without the webhook: {delete}", behind.next);
-        let what = format!("The webhook {} does not answer, and {outcome}", text(hook, &["name"]));
+        let next = format!("{} To continue without the webhook: {delete}", behind.next);
+        let what =
+            format!("The webhook {} is not responding, and {outcome}", text(hook, &["name"]));
         Some(Finding { severity, reason: Reason::WebhookDown, next, ..behind }.told(&about, &what))
     });
     down.min_by_key(Trouble::rank)
-        .unwrap_or_else(|| about.fine("names no Service that is without a ready pod"))
+        .unwrap_or_else(|| about.fine("has a ready pod behind every Service that it refers to"))
 }
 
-/// Why nothing is behind the Service that a reference names, if nothing is. What to do is a whole sentence.
+/// Reports why the referenced Service has no ready endpoints, if it has none. The remedy is a complete sentence.
 fn behind(inquiry: &ObjectCache<'_>, reference: &Value) -> Option<Finding> {
     let (namespace, name) = (reference["namespace"].as_str()?, reference["name"].as_str()?);
     let place = NamespaceView::new(inquiry, namespace);
     if service::has_endpoint(&place, name) {
         return None;
     }
-    let bring = "Bring its server back.";
+    let bring = "Bring its server back online.";
     Some(match service::one(&place, name) {
         _ if place.is_spent() => Finding::new(
             Reason::NoEndpoints,
             format!(
-                "Service {namespace}/{name} has no ready endpoint, and its namespace has too much to read to say why"
+                "Service {namespace}/{name} has no ready endpoint, and its namespace is too large to find the cause"
             ),
             bring,
         ),

@@ -28,7 +28,7 @@ static KINDS: [Kind; 5] = [
     ("TLSRoute", TLS_ROUTES, check_route),
 ];
 
-/// The problems of all such objects in a namespace.
+/// Returns the problems of all Ingresses, Gateways and routes in a namespace.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let diagnosed = KINDS.iter().flat_map(|kind| {
         let objects = place.inquiry.objects(&kind.1, Some(place.name));

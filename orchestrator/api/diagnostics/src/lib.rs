@@ -1,21 +1,22 @@
-//! What is wrong, why, and what to do next: one sentence for an object, from what the cluster has written down anyway.
+//! Root-cause diagnostics for `podium why`: one sentence per object with the problem and its cause, plus a remedy, derived from existing
+//! cluster state.
 //!
 //! ```text
-//!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, claim, node, scheduler, container
-//!                                        └─► the API refuses its pods: quota, policy, webhook
-//!   upgrade ─► voters, drains         node ─► its conditions
+//!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, PVC, node, scheduler, container
+//!                                        └─► pod creation rejected: quota, policy, webhook
+//!   upgrade ─► voters, drains         node ─► node conditions
 //! ```
 //!
-//! Each follows the arrows to the first cause, and tells that. Pure: the objects and the time are handed in, and nothing is kept
-//! between two looks. What is well gets a `glance`; only what is not is read whole, with its events.
+//! A diagnosis follows the arrows and reports the root cause. The crate is pure: the caller supplies the objects and the time, and no state
+//! is kept between runs. Healthy objects are only partially parsed (`glance`); unhealthy ones are parsed in full, with their Events.
 //!
-//! [`service_path`] answers another question in the same spirit: where a pod's connections to a Service end.
+//! [`service_path`] uses the same approach to find where a pod's connections to a Service are dropped.
 //!
-//! Causes are told apart by the words of the scheduler, the agent, the registry client and admission. Words that are not known here
-//! are quoted under a general [`Reason`].
+//! Causes are classified by matching the messages of the scheduler, the node agent, the registry client and admission control. Unrecognized
+//! messages are quoted under a generic [`Reason`].
 //!
-//! What is said of a namespace rests on its own objects, and on whether the nodes of its pods are well. Anything else is only for those
-//! who [see all](DiagnosisContext::sees_all).
+//! The diagnosis of a namespace uses only its own objects and the health of its pods' nodes. Anything else requires [cluster-wide read
+//! access](DiagnosisContext::sees_all).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -48,54 +49,52 @@ use namespace::{NamespaceView, ObjectCache};
 pub use reason::Reason;
 pub use trouble::{ObjectRef, Severity, Trouble};
 
-/// A list has no more: nobody reads them, and the worst come first.
+/// Maximum number of diagnoses in a list. The most severe come first.
 pub const LISTED_MAX: usize = 500;
 
-/// The cluster's objects, in JSON, by the keys of [`podium_types::ObjectKey`].
+/// Read access to the cluster's objects as JSON, keyed as in [`podium_types::ObjectKey`].
 pub trait ClusterState {
-    /// One of them.
+    /// Returns the object with this key.
     fn get(&self, key: &str) -> Option<&[u8]>;
-    /// The first `most` of those whose keys begin so, in the order of their keys.
+    /// Returns up to `most` objects with this key prefix, in key order.
     fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]>;
 }
 
-/// One look at a cluster.
+/// The inputs of one diagnostic run.
 #[derive(Clone, Copy)]
 pub struct DiagnosisContext<'a> {
-    /// What is known.
     pub state: &'a dyn ClusterState,
-    /// When.
     pub now: Timestamp,
-    /// Whether who looks may know of machines, and of all namespaces.
+    /// Whether the user may see machines and all namespaces.
     pub sees_all: bool,
-    /// Since when nobody leads, and who is missing. The state is the last known one then.
+    /// If there is no leader: since when, and which voters are missing. The state is then the last known one.
     pub leaderless: Option<(Timestamp, &'a str)>,
-    /// Whether the store takes no new objects.
+    /// Whether the store rejects new objects.
     pub store_is_full: bool,
-    /// The network of which nodes get their parts for pods, if they get any.
+    /// The cluster CIDR from which nodes are allocated pod CIDRs, if allocation is enabled.
     pub pod_network: Option<Cidr>,
 }
 
-/// All that is not fine.
+/// The list of current problems.
 #[derive(Debug, Clone, Default)]
 pub struct TroubleReport {
-    /// The worst first, and causes before what follows from them.
+    /// Most severe first, and causes before their consequences.
     pub troubles: Vec<Trouble>,
-    /// How many more there are than [`LISTED_MAX`].
+    /// Number of problems omitted because of [`LISTED_MAX`].
     pub more: usize,
 }
 
-/// Why nothing is said of an object.
+/// The reason an object has no diagnosis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LookupError {
-    /// It is not there, or of no kind that has troubles.
+    /// The object does not exist, or its kind is not diagnosed.
     NotFound,
-    /// It is of the whole cluster, and who looks does not see all.
+    /// The object is cluster-scoped, and the user lacks cluster-wide access.
     Hidden,
 }
 
 impl DiagnosisContext<'_> {
-    /// What is wrong in a namespace; or, if that is empty, everywhere.
+    /// Lists the problems in a namespace, or in the entire cluster if `namespace` is empty.
     #[must_use]
     pub fn survey(self, namespace: &str) -> TroubleReport {
         let (inquiry, mut survey) = (ObjectCache::new(self), TroubleReport::default());
@@ -122,10 +121,10 @@ impl DiagnosisContext<'_> {
         survey
     }
 
-    /// How an object is, by the name of its trouble: `pod.web-1`. Also if it is fine.
+    /// Diagnoses one object, even a healthy one, by its Trouble name (`pod.web-1`).
     ///
     /// # Errors
-    /// If there is nothing to say, or not to this asker.
+    /// If there is no diagnosis, or the user may not see it.
     pub fn at(self, namespace: &str, name: &str) -> Result<Trouble, LookupError> {
         let (object, further) = name.split_once(':').map_or((name, false), |it| (it.0, true));
         let (kind, object) = object.split_once('.').ok_or(LookupError::NotFound)?;
@@ -139,7 +138,7 @@ impl DiagnosisContext<'_> {
             return Ok(Trouble { name: name.to_owned(), about, ..told });
         }
         let found = found.ok_or(LookupError::NotFound)?;
-        // What seems well may have died since, and what waits will not go on.
+        // Without a leader, an object that looks healthy may have failed since, and a waiting one cannot progress.
         Ok(match cluster::no_quorum(&inquiry).filter(|_| found.severity >= Severity::Waiting) {
             Some(lost) => {
                 Trouble { name: found.name, namespace: found.namespace, about: found.about, ..lost }
@@ -148,7 +147,7 @@ impl DiagnosisContext<'_> {
         })
     }
 
-    /// All that is to be said of one object, the worst first.
+    /// Returns all diagnoses of one object, most severe first.
     fn find(
         self,
         inquiry: &ObjectCache<'_>,

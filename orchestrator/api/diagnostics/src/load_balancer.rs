@@ -1,4 +1,4 @@
-//! Load balancers that nobody reaches from outside: they have no address, or no node announces it.
+//! Diagnosis of LoadBalancer Services that are unreachable from outside the cluster, because they have no address or no node announces it.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool::{CLASS, GIVEN};
@@ -10,18 +10,23 @@ use crate::namespace::NamespaceView;
 use crate::summary::text;
 use crate::trouble::{Finding, Trouble, quote};
 
-/// A pool takes a moment, a cloud minutes.
+/// Grace period for address assignment. An AddressPool assigns almost immediately; a cloud provider takes minutes.
 const ADDRESS_COMES_WITHIN_SECONDS: i64 = 5;
 
-/// What keeps those outside from a Service, if it is a LoadBalancer and anything does.
+/// Returns the problem that blocks external traffic to a LoadBalancer Service, if any.
 pub(crate) fn of(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     if service["spec"]["type"] != "LoadBalancer" {
         return None;
     }
     let about = place.about("Service", object::name(service));
     match no_address(place, service) {
-        Some(finding) => Some(finding.told(&about, &format!("{about} waits for an address"))),
-        None => Some(unannounced(place, service)?.told(&about, &format!("{about} is not reached"))),
+        Some(finding) => {
+            Some(finding.told(&about, &format!("{about} is waiting for an external address")))
+        }
+        None => Some(
+            unannounced(place, service)?
+                .told(&about, &format!("{about} is not reachable from outside the cluster")),
+        ),
     }
 }
 
@@ -33,7 +38,7 @@ fn no_address(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
     let conditions = list_at(service, &["status", "conditions"]);
     if let Some(lack) = conditions.iter().find(|it| it["type"] == GIVEN) {
         let next =
-            "Ask for another, or have a pool made larger: `kubectl get addresspools,announcements`";
+            "Request another address, or enlarge a pool: `kubectl get addresspools,announcements`";
         return Some(Finding::new(Reason::NoAddress, quote(text(lack, &["message"])), next));
     }
     if !ingress(service).is_empty() {
@@ -41,12 +46,12 @@ fn no_address(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
     }
     let (because, next) = match service["spec"]["loadBalancerClass"].as_str() {
         Some(class) if class != CLASS => (
-            format!("no controller of its class {} has given it one", quote(class)),
-            "See whether that controller runs",
+            format!("no controller for loadBalancerClass {} has assigned one", quote(class)),
+            "Check that the controller is running",
         ),
         _ => (
-            "no AddressPool is for it, and no cloud has given it one".to_owned(),
-            "Have an AddressPool made that selects it; until then it has its node ports",
+            "no AddressPool selects it, and no cloud provider has assigned one".to_owned(),
+            "Create an AddressPool that selects the Service; until then, use its node ports",
         ),
     };
     let made = object::creation_timestamp(service);
@@ -61,8 +66,14 @@ fn unannounced(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
             && list_at(given, &["spec", "nodes"]).is_empty()
     })?;
     let (lacks, next) = match text(&given, &["spec", "announce"]) {
-        "BGP" => ("a session with a router", "See the sessions: `kubectl get bgppeers -o yaml`"),
-        _ => ("a link in its network", "Take the pool's addresses from a network of the machines"),
+        "BGP" => (
+            "a BGP session with a router",
+            "Check the BGP sessions: `kubectl get bgppeers -o yaml`",
+        ),
+        _ => (
+            "an interface in that subnet",
+            "Choose the pool's addresses from a subnet that the machines are attached to",
+        ),
     };
     let is_local = service["spec"]["externalTrafficPolicy"] == "Local";
     let and = if is_local { " and one of the Service's pods" } else { "" };

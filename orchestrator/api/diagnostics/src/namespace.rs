@@ -1,4 +1,4 @@
-//! Reading the state, each part once for a look; and what is wrong with a namespace as a whole.
+//! Cached, budgeted access to cluster state during one diagnostic run, and the diagnosis of a namespace as a whole.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -14,34 +14,34 @@ use crate::summary::{ObjectSummary, holds, mentions, text};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{DiagnosisContext, Reason, ingress, pod, pvc, service, workload};
 
-/// How often one look goes through all nodes or all pods for a detail. Without the detail a sentence is still true.
+/// Maximum scans of all nodes or all pods per run. Scans only add detail; a diagnosis is correct without them.
 const SEARCHES_MAX: u32 = 32;
-/// What one look parses for a namespace, of objects that it may come to again and again. Each namespace has its own.
+/// Per-namespace parse budget of one run, for objects that may be read repeatedly.
 const PARSED_BYTES_MAX: usize = 32 << 20;
-/// To search bytes for a word counts as parsing one in so many.
+/// A substring search through this many bytes is charged as parsing one byte.
 const SEARCHED_PER_PARSED: usize = 8;
-/// Of one object. A ReplicaSet has one for each pod that it made in the last hour.
+/// Maximum Events read per object. A ReplicaSet has one for each pod that it created in the last hour.
 const EVENTS_MAX: usize = 4096;
-/// So much of an object's name is surely in the names of its events.
+/// Length of the prefix of an object's name that is guaranteed to appear in its Events' names.
 const EVENT_NAME_BYTES: usize = 200;
-/// What is deleted is gone by then, as a rule, if nothing keeps it.
+/// Time within which a deletion normally completes unless it is blocked.
 pub(crate) const ENDS_WITHIN_SECONDS: i64 = 30;
-/// Controllers and nodes try again each minute at the latest: a failure that was not repeated for much longer is over.
+/// Controllers and nodes retry at least once a minute, so a failure that has not recurred for this long is resolved.
 pub(crate) const REPEATED_WITHIN_SECONDS: i64 = 150;
 
-/// One look.
+/// The state of one diagnostic run.
 pub(crate) struct ObjectCache<'a> {
     pub(crate) look: DiagnosisContext<'a>,
     searches: Cell<u32>,
-    /// The bytes that were asked for, by namespace.
+    /// Bytes charged to the parse budget, by namespace.
     parsed: RefCell<BTreeMap<String, usize>>,
     pub(crate) nodes: OnceCell<Vec<pod::NodeLabelsAndTaints>>,
 }
 
-/// Objects by the kind and the name of their controller; those without one are under two empty texts.
+/// Objects by the kind and name of their controller. Objects without one are under two empty strings.
 pub(crate) type OwnerIndex<'a> = BTreeMap<(String, String), Vec<ObjectSummary<'a>>>;
 
-/// One look at a namespace.
+/// The state of a diagnostic run for one namespace.
 pub(crate) struct NamespaceView<'a> {
     pub(crate) inquiry: &'a ObjectCache<'a>,
     pub(crate) name: &'a str,
@@ -50,11 +50,11 @@ pub(crate) struct NamespaceView<'a> {
     jobs: OnceCell<OwnerIndex<'a>>,
     pub(crate) slices: OnceCell<BTreeMap<&'a str, service::Slices<'a>>>,
     pub(crate) templates: OnceCell<Vec<service::Template>>,
-    /// Why pods have no node, by what they ask for and what the scheduler has said.
+    /// Cached scheduling diagnoses, keyed by the pod's requirements and the scheduler's message.
     pub(crate) placements: RefCell<BTreeMap<String, Finding>>,
 }
 
-/// Something that was said of an object.
+/// The message and timestamps of an Event.
 pub(crate) struct EventSummary {
     pub(crate) message: String,
     pub(crate) first: Option<Timestamp>,
@@ -66,7 +66,7 @@ impl<'a> ObjectCache<'a> {
         Self { look, searches: Cell::new(0), parsed: RefCell::default(), nodes: OnceCell::new() }
     }
 
-    /// The namespace is empty for what is of the whole cluster.
+    /// Reads an object. `namespace` is empty for cluster-scoped objects.
     pub(crate) fn get(
         &self,
         resource: GroupResource,
@@ -93,7 +93,7 @@ impl<'a> ObjectCache<'a> {
         self.stored(resource, namespace).into_iter().filter_map(ObjectSummary::at)
     }
 
-    /// One after the other, so that they are never all in memory.
+    /// Parses objects lazily, so that they are never all in memory.
     pub(crate) fn objects(
         &self,
         resource: &GroupResource,
@@ -104,24 +104,24 @@ impl<'a> ObjectCache<'a> {
             .filter_map(|it| serde_json::from_slice(it).ok())
     }
 
-    /// Whether something of a namespace was left unread. What is found there from then on may be false, and is not told.
+    /// Whether the namespace's parse budget is exhausted. Later findings there may be wrong and are not reported.
     pub(crate) fn is_spent(&self, namespace: &str) -> bool {
         self.parsed.borrow().get(namespace).is_some_and(|it| *it > PARSED_BYTES_MAX)
     }
 
-    /// Whether one more search may be made.
+    /// Takes one scan from the search budget. Returns false if none is left.
     pub(crate) fn may_search(&self) -> bool {
         self.searches.replace(self.searches.get().saturating_add(1)) < SEARCHES_MAX
     }
 
-    /// Whether a time is known, and no more than so many seconds ago.
+    /// Whether `time` is set and at most `seconds` ago.
     pub(crate) fn is_within(&self, seconds: i64, time: Option<Timestamp>) -> bool {
         time.is_some_and(|time| {
             self.look.now.as_second().saturating_sub(time.as_second()) <= seconds
         })
     }
 
-    /// Waiting for so many seconds from then on, and a warning later.
+    /// Returns `Waiting` for a grace period of `seconds` after `since`, and `Warning` afterwards.
     pub(crate) fn patient(&self, seconds: i64, since: Option<Timestamp>) -> Severity {
         if self.is_within(seconds, since) { Severity::Waiting } else { Severity::Warning }
     }
@@ -137,17 +137,17 @@ impl<'a> NamespaceView<'a> {
         self.read(&ObjectKey::new(resource, self.name, name).storage_key())
     }
 
-    /// The node of a pod, at the cost of the pod's namespace.
+    /// Reads a pod's node, charged to the budget of the pod's namespace.
     pub(crate) fn node(&self, name: &str) -> Option<Value> {
         self.of_cluster(resources::NODES, name)
     }
 
-    /// The same of a volume or a class.
+    /// Reads a cluster-scoped object, such as a volume or a class, charged to this namespace's budget.
     pub(crate) fn of_cluster(&self, resource: GroupResource, name: &str) -> Option<Value> {
         self.read(&ObjectKey::new(resource, "", name).storage_key())
     }
 
-    /// The object with all its fields, unless the budget is spent.
+    /// Parses the full object, unless the budget is exhausted.
     pub(crate) fn whole(&self, glance: &ObjectSummary<'_>) -> Option<Value> {
         self.affords(glance.size()).then(|| glance.whole())
     }
@@ -157,7 +157,7 @@ impl<'a> NamespaceView<'a> {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// After the first no, never again.
+    /// Charges `bytes` to the budget. Once this returns false, it always does.
     fn affords(&self, bytes: usize) -> bool {
         let mut all = self.inquiry.parsed.borrow_mut();
         let parsed = all.entry(self.name.to_owned()).or_default();
@@ -170,13 +170,13 @@ impl<'a> NamespaceView<'a> {
         self.inquiry.is_spent(self.name)
     }
 
-    /// That the budget is spent.
+    /// The diagnosis that reports an exhausted parse budget.
     pub(crate) fn incomplete(&self) -> Trouble {
         let about = ObjectRef::new("Namespace", "", self.name);
         let finding = Finding::new(
             Reason::Incomplete,
-            "it has more to read than one look may, so this answer is incomplete",
-            "Ask for one pod or workload; mend or delete those that are very large",
+            "it exceeds the read limit of one request, so this result is incomplete",
+            "Query a single pod or workload; shrink or delete very large objects",
         );
         let told = finding.told(&about, &format!("Not all of {about} was examined"));
         Trouble { namespace: self.name.to_owned(), ..told }
@@ -208,7 +208,8 @@ impl<'a> NamespaceView<'a> {
         owned
     }
 
-    /// The newest event of an object with this reason that `fits`. Their names begin with the object's, so none is searched for.
+    /// Returns the object's newest Event that has this reason and satisfies `fits`. Event names start with the object's name, so a prefix
+    /// lookup suffices.
     pub(crate) fn said(
         &self,
         of: &Value,
@@ -237,7 +238,7 @@ impl<'a> NamespaceView<'a> {
         said.max_by_key(|it| (it.last, it.first))
     }
 
-    /// All that is wrong here. In a namespace that ends, nothing else is worth telling.
+    /// Lists the problems in this namespace. For a terminating namespace, reports only the termination.
     pub(crate) fn all(&self) -> Vec<Trouble> {
         let namespace = self.inquiry.get(resources::NAMESPACES, "", self.name);
         if let Some(ending) = namespace.and_then(|it| self.ending(&it)) {
@@ -252,14 +253,14 @@ impl<'a> NamespaceView<'a> {
         all
     }
 
-    /// The namespace: the worst that is in it.
+    /// Diagnoses the Namespace by its most severe problem.
     pub(crate) fn itself(&self) -> Option<Trouble> {
         let namespace = self.inquiry.get(resources::NAMESPACES, "", self.name)?;
         let about = ObjectRef::new("Namespace", "", self.name);
         let told = self.ending(&namespace).unwrap_or_else(|| {
             match self.all().into_iter().min_by_key(Trouble::rank) {
                 Some(worst) => worst.into_finding().told(&about, &format!("In {about}")),
-                None => about.fine("has nothing wrong in it"),
+                None => about.fine("has no problems"),
             }
         });
         Some(Trouble { namespace: self.name.to_owned(), ..told })
@@ -284,21 +285,23 @@ impl<'a> NamespaceView<'a> {
                         format!("Wait; `kubectl get all -n {}` shows what is left", self.name);
                     Finding::new(
                         Reason::Ending,
-                        left.unwrap_or_else(|| "it is emptied".to_owned()),
+                        left.unwrap_or_else(|| "its contents are being deleted".to_owned()),
                         next,
                     )
                 }
             };
-        // Its pods may take their time to end.
+        // Allow extra time for the pods to terminate.
         let severity = self.inquiry.patient(2 * ENDS_WITHIN_SECONDS, since);
         let about = ObjectRef::new("Namespace", "", self.name);
-        let told =
-            finding.with(severity).since(since).told(&about, &format!("{about} is not gone yet"));
+        let told = finding
+            .with(severity)
+            .since(since)
+            .told(&about, &format!("{about} is still terminating"));
         Some(Trouble { namespace: self.name.to_owned(), ..told })
     }
 }
 
-/// Those of an owner.
+/// Returns the objects controlled by one owner.
 pub(crate) fn of<'o, 'a>(
     owned: &'o OwnerIndex<'a>,
     kind: &str,
@@ -307,11 +310,12 @@ pub(crate) fn of<'o, 'a>(
     owned.get(&(kind.to_owned(), name.to_owned())).map_or(&[], Vec::as_slice)
 }
 
-/// That finalizers keep something.
+/// The finding for a deletion that is blocked by finalizers.
 pub(crate) fn finalizers(which: &str) -> Finding {
     Finding::new(
         Reason::FinalizerWaits,
-        format!("it waits for the finalizer {}", quote(which)),
-        "Start the controller that the finalizer is of; if that is gone for good, take the finalizer out with `kubectl edit`",
+        format!("it is waiting for the finalizer {}", quote(which)),
+        "Start the controller that owns the finalizer; if that controller no longer exists, remove the finalizer \
+         with `kubectl edit`",
     )
 }

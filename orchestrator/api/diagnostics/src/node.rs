@@ -1,4 +1,4 @@
-//! Nodes and their machines: what they say of themselves, what the cluster says of them, and what keeps them from being emptied.
+//! Diagnosis of Nodes and Machines: self-reported conditions, reachability, and drains blocked by a PodDisruptionBudget.
 
 use std::collections::BTreeMap;
 
@@ -13,85 +13,92 @@ use crate::summary::{ObjectSummary, changed, condition, holds, text};
 use crate::trouble::Severity::{Critical, Waiting, Warning};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, word};
 
-/// So many nodes with the same cause are one trouble.
+/// Minimum number of nodes with the same cause that are merged into one diagnosis.
 const TOGETHER_FROM: usize = 3;
-/// It names so many of them beside the first.
+/// Number of nodes that a merged diagnosis names in addition to the first.
 const NAMED_MAX: usize = 4;
-/// A machine that boots another version is back by then.
+/// Time within which a machine returns after rebooting for an upgrade.
 const BOOTS_WITHIN_SECONDS: i64 = 300;
-/// Budgets of one namespace that are held against its pods.
+/// Maximum PodDisruptionBudgets per namespace that are matched against pods.
 const BUDGETS_MAX: usize = 64;
 /// The annotation of a node that an upgrade has cordoned.
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
 
-/// Conditions that are true when something is wrong, and what to do then; NODE stands for the name.
+/// Node problem conditions and their remedies. NODE is replaced with the node's name.
 const SYMPTOMS: [(&str, Reason, Severity, &str); 10] = [
     (
         "DiskPressure",
         Reason::DiskFull,
         Critical,
-        "Find the pods that fill it (`kubectl get pods -A --field-selector spec.nodeName=NODE`) and limit their ephemeral-storage, or give the machine a larger disk",
+        "Find the pods that fill the disk (`kubectl get pods -A --field-selector spec.nodeName=NODE`) and limit \
+         their ephemeral-storage, or give the machine a larger disk",
     ),
     (
         "MemoryPressure",
         Reason::NodePressure,
         Warning,
-        "Find the pods that take most (`kubectl top pods -A`) and give them requests and limits of memory, or add a machine",
+        "Find the pods that use the most memory (`kubectl top pods -A`) and set their memory requests and limits, or \
+         add a machine",
     ),
     (
         "PIDPressure",
         Reason::NodePressure,
         Warning,
-        "Find the pod on NODE that makes processes without end, and delete it",
+        "Find the pod on NODE that keeps creating processes, and delete it",
     ),
     (
         "DiskSlow",
         Reason::DiskSlow,
         Warning,
-        "End what keeps the disk busy, or move its pods (`kubectl drain NODE`) and its vote (`podium demote NODE`) and replace the disk",
+        "Stop the workload that saturates the disk, or move the node's pods (`kubectl drain NODE`) and voter role \
+         (`podium demote NODE`) and replace the disk",
     ),
     (
         "DiskFailing",
         Reason::DiskFailing,
         Critical,
-        "Move its pods (`kubectl drain NODE`) and replace the disk. If it votes, its seat goes to another machine by itself; add one if `podium voters` shows none that may",
+        "Move the node's pods (`kubectl drain NODE`) and replace the disk. A voter is replaced automatically; add a \
+         machine if `podium voters` shows no eligible one",
     ),
     (
         "ClockSkewed",
         Reason::ClockSkewed,
         Warning,
-        "Give all machines the same time servers, which they can reach: machine.time.servers in the config, by `podium machine apply NODE`",
+        "Configure the same reachable time servers on all machines: set machine.time.servers in the machine config \
+         and run `podium machine apply NODE`",
     ),
     (
         "MTUTooLarge",
         Reason::MTUTooLarge,
         Critical,
-        "Set the mtu of its link to that size (machine.network in the config, by `podium machine apply NODE`), or have the network carry larger packets",
+        "Set the interface's mtu to that size (machine.network in the machine config, then `podium machine apply \
+         NODE`), or raise the network's MTU",
     ),
     (
         "NameserversSilent",
         Reason::NameserversSilent,
         Warning,
-        "Bring the nameserver back, or name another: machine.network.nameservers in the config, by `podium machine apply NODE`",
+        "Bring the nameserver back online, or set another in machine.network.nameservers in the machine config and \
+         run `podium machine apply NODE`",
     ),
     (
         "DriverMissing",
         Reason::DriverMissing,
         Warning,
-        "Build an image with the driver (`podium image build --module NAME`) and `podium upgrade` to it, or take the device out",
+        "Build an image with the driver (`podium image build --module NAME`) and `podium upgrade` to it, or remove the device",
     ),
     (
         "ConfigRefused",
         Reason::ConfigRefused,
         Warning,
-        "Correct the config and give it again with `podium machine apply NODE`; `podium logs NODE` has the details",
+        "Correct the machine config and reapply it with `podium machine apply NODE`; see `podium logs NODE` for details",
     ),
 ];
 
-/// By node: what keeps a pod on it.
+/// The finding that blocks each node's drain, by node name.
 type DrainBlockers = BTreeMap<String, Finding>;
 
-/// Of all nodes, and of machines that want to become one.
+/// Diagnoses all nodes, and machines that are waiting to join.
 pub(crate) fn all(inquiry: &ObjectCache<'_>) -> Vec<Trouble> {
     let unwell: Vec<_> =
         inquiry.glances(&resources::NODES, None).filter(|it| !is_calm(it)).collect();
@@ -112,7 +119,7 @@ pub(crate) fn all(inquiry: &ObjectCache<'_>) -> Vec<Trouble> {
     all
 }
 
-/// Of the node or the machine of this name. Empty if there is none.
+/// Diagnoses the named node or machine. The result is empty if neither exists.
 pub(crate) fn one(inquiry: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
     let Some(node) = inquiry.get(resources::NODES, "", name) else {
         return inquiry
@@ -126,7 +133,7 @@ pub(crate) fn one(inquiry: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
     if found.is_empty() { vec![ObjectRef::new("Node", "", name).fine("is ready")] } else { found }
 }
 
-/// The names of those that vote, each with whether it is heard.
+/// Returns each voter's name and whether it is reachable.
 pub(crate) fn voters<'a>(inquiry: &ObjectCache<'a>) -> Vec<(&'a str, bool)> {
     let is_heard = |name| {
         let node = inquiry.get(resources::NODES, "", name);
@@ -146,7 +153,7 @@ fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> 
     let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
     let is_silent = ready["status"] == "Unknown";
     let mut found = Vec::new();
-    // Whatever else a silent one has said is old; that its disk is dying may be why it is silent.
+    // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
     let is_told = |it: &(_, Reason, _, _)| !is_silent || it.1 == Reason::DiskFailing;
     for (kind, reason, severity, next) in SYMPTOMS.into_iter().filter(is_told) {
         let Some(said) = holds(node, kind) else { continue };
@@ -160,7 +167,7 @@ fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> 
         return trouble::of_one(found);
     }
     if ready["status"] != "True" {
-        let next = format!("Read what it says: `podium logs {name}`");
+        let next = format!("Check the machine's log: `podium logs {name}`");
         let finding = Finding::new(Reason::NodeNotReady, quote(text(ready, &["message"])), next);
         found.push(
             finding
@@ -173,14 +180,14 @@ fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> 
         found.push(finding.clone().told(&about, &format!("{about} cannot be drained")));
     } else if node["spec"]["unschedulable"] == true {
         let finding = match is_upgraded {
-            true => Finding::waiting(Reason::Upgrading, "it goes to another version"),
+            true => Finding::waiting(Reason::Upgrading, "it is being upgraded"),
             false => Finding::new(
                 Reason::Cordoned,
                 "it is cordoned",
-                format!("When it shall again: `kubectl uncordon {name}`"),
+                format!("To allow scheduling again: `kubectl uncordon {name}`"),
             ),
         };
-        found.push(finding.with(Waiting).told(&about, &format!("{about} takes no new pods")));
+        found.push(finding.with(Waiting).told(&about, &format!("{about} accepts no new pods")));
     }
     trouble::of_one(found)
 }
@@ -193,18 +200,19 @@ fn silent(
 ) -> Trouble {
     let (name, since) = (&about.name, changed(ready));
     let machine = inquiry.get(resources::MACHINES, "", name).unwrap_or_default();
-    let look = format!("Check its power and its network; `podium logs {name}` has its last words");
+    let look =
+        format!("Check its power and network; `podium logs {name}` shows its last log messages");
     let finding = if is_upgraded && inquiry.is_within(BOOTS_WITHIN_SECONDS, since) {
-        Finding::waiting(Reason::Upgrading, "it boots another version")
+        Finding::waiting(Reason::Upgrading, "it is rebooting for an upgrade")
     } else if machine["status"]["voter"] == true && inquiry.may_search() {
         let voters = voters(inquiry);
         let (all, heard) = (voters.len(), voters.iter().filter(|it| it.1).count());
         let spare = match heard.saturating_sub(all / 2 + 1) {
-            0 => "if one more fails nothing can be written".to_owned(),
-            spare => format!("{spare} more may fail"),
+            0 => "if one more fails the cluster cannot accept writes".to_owned(),
+            spare => format!("quorum survives the loss of {spare} more"),
         };
         let next = format!(
-            "{look}. If it is lost, give its vote to another machine: `podium replace {name}`"
+            "{look}. If it is permanently lost, replace it with another voter: `podium replace {name}`"
         );
         Finding::new(
             Reason::VoterDown,
@@ -213,13 +221,14 @@ fn silent(
         )
         .with(Critical)
     } else {
-        let next = format!("{look}. If it is gone for good: `kubectl delete node {name}`");
-        Finding::new(Reason::NodeDown, "the others do not hear it", next).with(Critical)
+        let next = format!("{look}. If it is permanently lost: `kubectl delete node {name}`");
+        Finding::new(Reason::NodeDown, "the cluster receives no heartbeats from it", next)
+            .with(Critical)
     };
-    finding.since(since).told(about, &format!("{about} is silent"))
+    finding.since(since).told(about, &format!("{about} is unreachable"))
 }
 
-/// Troubles of several nodes that say the same.
+/// Merges identical diagnoses of several nodes into one.
 fn together(mut alike: Vec<Trouble>) -> Vec<Trouble> {
     let count = alike.len();
     if count >= TOGETHER_FROM {
@@ -238,7 +247,7 @@ fn together(mut alike: Vec<Trouble>) -> Vec<Trouble> {
     alike
 }
 
-/// Disruption budgets that let no pod go from these nodes, which are in order.
+/// Finds PodDisruptionBudgets that block evictions from the `cordoned` nodes, which must be sorted.
 fn blocked(inquiry: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
     let mut blocked = DrainBlockers::new();
     if cordoned.is_empty() {
@@ -273,9 +282,10 @@ fn blocked(inquiry: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
             blocked.entry(pod.spec.node_name.to_owned()).or_insert_with(|| {
                 Finding::new(
                     Reason::DrainBlocked,
-                    format!("the disruption budget {namespace}/{budget} {needs}, so pod {} may not leave", pod.name()),
+                    format!("PodDisruptionBudget {namespace}/{budget} {needs}, so pod {} cannot be evicted", pod.name()),
                     format!(
-                        "Have more of its pods ready elsewhere (`podium why -n {namespace}`), or loosen it: `kubectl edit pdb {} -n {namespace}`",
+                        "Get more of the budget's pods ready on other nodes (`podium why -n {namespace}`), or relax \
+                         it: `kubectl edit pdb {} -n {namespace}`",
                         word(budget)
                     ),
                 )
@@ -285,25 +295,31 @@ fn blocked(inquiry: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
     blocked
 }
 
-/// A blank machine that is not let in yet.
+/// Diagnoses an unprovisioned machine that has not joined yet.
 fn newcomer(machine: &Value) -> Option<Trouble> {
     let spec = &machine["spec"];
     let new = spec.get("newcomer").filter(|_| spec.get("identityKey").is_none())?;
     let about = ObjectRef::new("Machine", "", object::name(machine));
     let approve = format!(
-        "Compare the fingerprint on its console, and let it in: `podium machine approve {}`",
+        "Verify the fingerprint on the machine's console, then approve it: `podium machine approve {}`",
         about.name
     );
     let finding = match new["refusal"].as_str() {
-        _ if new["approved"] == true => Finding::waiting(Reason::Starting, "it installs itself"),
-        Some(why) => {
-            Finding::new(Reason::ConfigRefused, quote(why), "Mend that, and approve it again")
+        _ if new["approved"] == true => {
+            Finding::waiting(Reason::Starting, "installation is in progress")
         }
-        None => Finding::new(Reason::NotApproved, "it waits for approval", approve).with(Waiting),
+        Some(why) => Finding::new(
+            Reason::ConfigRefused,
+            quote(why),
+            "Fix the error, then approve the machine again",
+        ),
+        None => {
+            Finding::new(Reason::NotApproved, "it is waiting for approval", approve).with(Waiting)
+        }
     };
     Some(
         finding
             .since(object::creation_timestamp(machine))
-            .told(&about, &format!("{about} is no node yet")),
+            .told(&about, &format!("{about} has not joined yet")),
     )
 }

@@ -1,4 +1,4 @@
-//! What a pod waits for, in the order of its life: a node, volumes, images, containers, probes; and its end.
+//! Diagnosis of pods in lifecycle order: scheduling, volumes, images, containers, probes and termination.
 
 mod container;
 mod image;
@@ -17,49 +17,50 @@ use crate::{Reason, pvc};
 
 pub(crate) use scheduling::NodeLabelsAndTaints;
 
-/// A pod that takes longer to start, without a word of why, is worth a look: large images come in less.
+/// A pod that takes longer to start with no reported cause gets a warning. Even large images are pulled in less time.
 const STARTS_WITHIN_SECONDS: i64 = 300;
 
-/// What to do about a volume that another node has.
-pub(crate) const RELEASE: &str = "End the pods that have it there; if that machine is switched off for sure, have it tainted with node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
+/// The remedy for a volume that is attached to another node.
+pub(crate) const RELEASE: &str = "Stop the pods that use the volume on that node; if the machine is definitely powered off, taint it with \
+ node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
-/// What a pod does, said of one and of several.
+/// A verb phrase for a pod's state, in singular and plural.
 pub(crate) type PodActivity = [&'static str; 2];
 
-const UNPLACED: PodActivity = ["has no node", "have no node"];
+const UNPLACED: PodActivity = ["is not scheduled", "are not scheduled"];
 const UNSTARTED: PodActivity = ["does not start", "do not start"];
 pub(crate) const STARTING: PodActivity = ["is not ready yet", "are not ready yet"];
 const UNREADY: PodActivity = ["is not ready", "are not ready"];
 const CRASHING: PodActivity = ["crashes", "crash"];
 pub(crate) const FAILED: PodActivity = ["has failed", "have failed"];
-const ENDING: PodActivity = ["is not gone yet", "are not gone yet"];
+const ENDING: PodActivity = ["is still terminating", "are still terminating"];
 
-/// What is wrong with a pod.
+/// A pod's problem: its state and the cause.
 pub(crate) type PodProblem = (PodActivity, Finding);
 
-/// A pod, and where it is.
+/// A pod and its namespace context.
 #[derive(Clone, Copy)]
 struct Pod<'p, 'a> {
     place: &'p NamespaceView<'a>,
     object: &'p Value,
 }
 
-/// How the pod of this name is.
+/// Diagnoses the named pod.
 pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
     place.get(resources::PODS, name).map(|pod| told(place, &pod))
 }
 
-/// How a pod is.
+/// Diagnoses a pod.
 pub(crate) fn told(place: &NamespaceView<'_>, pod: &Value) -> Trouble {
     let about = place.about("Pod", object::name(pod));
     match examine(place, pod) {
         Some(([does, _], finding)) => finding.told(&about, &format!("{about} {does}")),
-        None if pod["status"]["phase"] == "Succeeded" => about.fine("has done its work"),
+        None if pod["status"]["phase"] == "Succeeded" => about.fine("has completed"),
         None => about.fine(&format!("is ready on {}", text(pod, &["spec", "nodeName"]))),
     }
 }
 
-/// What is wrong with a pod, if anything is.
+/// Returns a pod's problem, if any.
 pub(crate) fn examine(place: &NamespaceView<'_>, object: &Value) -> Option<PodProblem> {
     let pod = Pod { place, object };
     if let Some(deadline) = object::deletion_timestamp(object) {
@@ -88,12 +89,12 @@ impl<'p> Pod<'p, '_> {
         self.place.node(self.node_name())
     }
 
-    /// As kubectl takes it: `web-1 -n shop`.
+    /// The pod as kubectl arguments: `web-1 -n shop`.
     fn argument(self) -> String {
         format!("{} -n {}", object::name(self.object), self.place.name)
     }
 
-    /// The statuses of its containers, in the order in which they start.
+    /// The container statuses, in start order.
     fn statuses(self) -> impl Iterator<Item = &'p Value> {
         let lists = ["initContainerStatuses", "containerStatuses"].into_iter();
         lists.flat_map(move |list| list_at(self.object, &["status", list]))
@@ -103,30 +104,30 @@ impl<'p> Pod<'p, '_> {
         containers(self.object)
     }
 
-    /// Of a container's status: its spec.
+    /// Returns the container spec that belongs to a container status.
     fn spec_of(self, status: &Value) -> &'p Value {
         self.containers().find(|it| it["name"] == status["name"]).unwrap_or(&Value::Null)
     }
 
-    /// What to do about its node, as far as the asker can.
+    /// The remedy for a node problem, depending on the user's permissions.
     fn see_node(self) -> String {
         match self.place.inquiry.look.sees_all {
-            true => format!("`podium why node/{}` says more", word(self.node_name())),
-            false => "Tell an administrator of the cluster".to_owned(),
+            true => format!("Run `podium why node/{}` for details", word(self.node_name())),
+            false => "Contact a cluster administrator".to_owned(),
         }
     }
 
-    /// That its node is not well: then nothing that it has said of the pod is news.
+    /// Reports a missing or unhealthy node, in which case the pod's status is stale.
     fn lost(self) -> Option<Finding> {
         let name = self.node_name();
         let Some(node) = self.node() else {
-            let next = "Delete the pod, and make it without this nodeName";
+            let next = "Delete the pod, and recreate it without this nodeName";
             return Some(Finding::new(Reason::NodeDown, format!("there is no node {name}"), next));
         };
         let ready = condition(&node, "Ready");
         let (reason, because) = match text(ready, &["status"]) {
             "True" => return None,
-            "Unknown" => (Reason::NodeDown, format!("node {name} is silent")),
+            "Unknown" => (Reason::NodeDown, format!("node {name} is unreachable")),
             _ => (Reason::NodeNotReady, format!("node {name} cannot run pods")),
         };
         Some(Finding::new(reason, because, self.see_node()).since(changed(ready)))
@@ -143,13 +144,13 @@ impl<'p> Pod<'p, '_> {
                 false => container::awaited(self),
             };
             let next =
-                format!("Wait; `kubectl describe pod {}` shows how far it is", self.argument());
+                format!("Wait; `kubectl describe pod {}` shows the progress", self.argument());
             let severity = self.place.inquiry.patient(STARTS_WITHIN_SECONDS, since);
             (STARTING, Finding::new(Reason::Starting, because, next).with(severity))
         })
     }
 
-    /// Volumes and the sandbox tell only by events why they are not there.
+    /// Diagnoses volume and sandbox setup failures, which are reported only through Events.
     fn unprepared(self) -> Option<Finding> {
         if condition(self.object, "PodReadyToStartContainers")["status"] == "True" {
             return None;
@@ -175,7 +176,7 @@ impl<'p> Pod<'p, '_> {
         Some(finding.since(said.first))
     }
 
-    /// What is not there, if that is what a message says: a ConfigMap, a Secret, a key, room on the disk.
+    /// Recognizes a message about a missing ConfigMap, Secret or key, or about a full disk.
     fn lacking(self, message: &str) -> Option<Finding> {
         if message.contains("o space left on device") {
             let because = format!("the disk of node {} is full", self.node_name());
@@ -186,14 +187,14 @@ impl<'p> Pod<'p, '_> {
             [("ConfigMap", "configmap", "configmap"), ("Secret", "secret", "secret generic")];
         kinds.into_iter().find_map(|(kind, lower, made)| {
             if let Some(name) = between(message, &format!("{lower} \""), "\" not found") {
-                // What is there by now is about to be used: the node tries again by itself.
+                // If the object exists by now, the node's next retry will use it.
                 let resource = if kind == "Secret" { resources::SECRETS } else { resources::CONFIG_MAPS };
                 let name = word(name);
                 if self.place.get(resource, &name).is_some() {
-                    return Some(Finding::waiting(Reason::Starting, format!("{kind} {name} has just come")));
+                    return Some(Finding::waiting(Reason::Starting, format!("{kind} {name} has just been created")));
                 }
                 let next = format!(
-                    "Make it (`kubectl create {made} {name} -n {namespace} …`), or correct its name in the pod's spec"
+                    "Create it (`kubectl create {made} {name} -n {namespace} …`), or correct its name in the pod's spec"
                 );
                 return Some(Finding::new(Reason::ConfigMissing, format!("there is no {kind} {name}"), next));
             }
@@ -213,11 +214,13 @@ impl<'p> Pod<'p, '_> {
             "Evicted" if message.contains("The node was low on resource") => Finding::new(
                 Reason::DiskFull,
                 format!("the disk of node {node} was full ({said})"),
-                "Have the pod write less, or give it a request and a limit of ephemeral-storage; delete the failed pod",
+                "Reduce the pod's disk usage, or set its ephemeral-storage request and limit; delete the failed pod",
             ),
-            "Evicted" => {
-                Finding::new(Reason::Evicted, said, "Have the pod write less, or raise that limit")
-            }
+            "Evicted" => Finding::new(
+                Reason::Evicted,
+                said,
+                "Reduce the pod's disk usage, or raise that limit",
+            ),
             "NodePorts" => Finding::new(
                 Reason::PortTaken,
                 scheduling::port_taken(self, &format!("on node {node}")),
@@ -226,27 +229,28 @@ impl<'p> Pod<'p, '_> {
             _ if reason.starts_with("OutOf") => Finding::new(
                 Reason::NoRoom,
                 said,
-                "Lower the pod's requests, or leave its nodeName to the scheduler",
+                "Lower the pod's requests, or remove nodeName so that the scheduler picks a node",
             ),
             _ => container::failure(self).filter(|_| reason.is_empty()).unwrap_or_else(|| {
-                Finding::new(Reason::PodFailed, said, "Delete the pod, and make it anew")
+                Finding::new(Reason::PodFailed, said, "Delete and recreate the pod")
             }),
         };
         let ends = self.statuses().map(|it| time_of(&it["state"]["terminated"]["finishedAt"]));
         finding.since(ends.max().flatten())
     }
 
-    /// `deadline` is when its time to end is over.
+    /// Diagnoses a terminating pod. `deadline` is the end of its grace period.
     fn ending(self, deadline: Timestamp) -> Finding {
         if self.place.inquiry.is_within(ENDS_WITHIN_SECONDS, Some(deadline)) {
-            return Finding::waiting(Reason::Ending, "containers are given time to end");
+            return Finding::waiting(Reason::Ending, "the containers are shutting down gracefully");
         }
         let held: Vec<&str> = object::finalizers(self.object).collect();
         let lost = if self.node_name().is_empty() { None } else { self.lost() };
         let finding = lost.unwrap_or_else(|| match held.is_empty() {
             false => namespace::finalizers(&held.join(", ")),
             true => {
-                let because = format!("node {} has not said that all has ended", self.node_name());
+                let because =
+                    format!("node {} has not confirmed the termination", self.node_name());
                 Finding::new(Reason::Ending, because, self.see_node())
             }
         });
@@ -259,7 +263,7 @@ pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     ["initContainers", "containers"].into_iter().flat_map(move |list| list_at(pod, &["spec", list]))
 }
 
-/// The object and its key, as variables and volumes say that one is not there.
+/// Extracts the object name and key from a missing-key error of an environment variable or a volume.
 fn missing_key(message: &str, kind: &str) -> Option<(String, String)> {
     if let Some((_, rest)) = message.split_once(&format!("non-existent {kind} key: ")) {
         let (name, key) = rest.split_once('/')?;

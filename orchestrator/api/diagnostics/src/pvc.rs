@@ -1,6 +1,7 @@
-//! What a claim waits for, in the order of its life: a class, a pod, a volume, a new size, its end; and which claim a pod waits for.
+//! Diagnosis of PersistentVolumeClaims (PVCs) in lifecycle order: StorageClass, first consumer, binding, expansion and deletion. Also finds
+//! the PVC that blocks a pod.
 //!
-//! Of classes and volumes no more is told than the Events of the namespace say too.
+//! Reveals no more about StorageClasses and PersistentVolumes than the namespace's Events do.
 
 use podium_types::kind::resources;
 use podium_types::object::{self, at, list_at};
@@ -14,7 +15,7 @@ use crate::trouble::{Finding, Severity, Trouble, quote, word};
 use crate::{Reason, pod};
 
 const KIND: &str = "PersistentVolumeClaim";
-/// A provisioner that runs has made a volume by then, or has said why not.
+/// Time within which a running provisioner creates a volume or reports an error.
 const MADE_WITHIN_SECONDS: i64 = 60;
 
 #[derive(Clone, Copy)]
@@ -23,14 +24,14 @@ struct Claim<'c, 'a> {
     object: &'c Value,
 }
 
-/// How the claim of this name is.
+/// Diagnoses the named PVC.
 pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
     place
         .get(resources::PERSISTENT_VOLUME_CLAIMS, name)
         .map(|object| Claim { place, object: &object }.told())
 }
 
-/// How all claims of a namespace are.
+/// Diagnoses all PVCs in a namespace.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let glances = place.inquiry.glances(&resources::PERSISTENT_VOLUME_CLAIMS, Some(place.name));
     let told = glances
@@ -39,7 +40,7 @@ pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     told.take_while(|_| !place.is_spent()).collect()
 }
 
-/// The claim that keeps a pod from a node or from starting, if one does. One that waits for the scheduler does not.
+/// Finds a PVC that prevents a pod from being scheduled or started. A PVC that is waiting for the scheduler does not count.
 pub(crate) fn awaited(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
     let found = list_at(pod, &["spec", "volumes"]).iter().filter_map(|volume| {
         let name = storage::claim_name(object::name(pod), volume)?;
@@ -48,41 +49,41 @@ pub(crate) fn awaited(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding>
             return Some(missing(place, pod, &shown, is_made));
         };
         if is_made && !storage::is_owned_by(&object, object::uid(pod)) {
-            let because = format!("the claim {shown} was not made for this pod");
+            let because = format!("PVC {shown} was not created for this pod");
             return Some(Finding::new(
                 Reason::ClaimMissing,
                 because,
-                "Give the pod or its ephemeral volume another name",
+                "Rename the pod or its ephemeral volume",
             ));
         }
         if object::deletion_timestamp(&object).is_some()
             && text(pod, &["spec", "nodeName"]).is_empty()
         {
             let next = format!(
-                "Make it anew when it is gone; `podium why pvc/{shown} -n {}` says what keeps it",
+                "Recreate the PVC once it is deleted; `podium why pvc/{shown} -n {}` shows what blocks the deletion",
                 place.name
             );
             return Some(Finding::new(
                 Reason::ClaimMissing,
-                format!("the claim {shown} is being deleted"),
+                format!("PVC {shown} is being deleted"),
                 next,
             ));
         }
         let claim = Claim { place, object: &object };
         if let Some(closed) = claim.closed() {
-            let because = format!("the claim {shown} cannot be opened: {}", closed.because);
+            let because = format!("PVC {shown} is unavailable: {}", closed.because);
             return Some(Finding { because, ..closed });
         }
         let finding = claim.without_volume()?;
         Some(Finding {
-            because: format!("the claim {shown} has no volume: {}", finding.because),
+            because: format!("PVC {shown} is not bound: {}", finding.because),
             ..finding
         })
     });
     found.min_by_key(Finding::rank)
 }
 
-/// Why the node of a pod may not open one of its volumes, if the cluster has said so.
+/// Reports why one of a pod's volumes cannot be attached to its node, if an Event gives the cause.
 pub(crate) fn withheld(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
     storage::claims_of(pod).into_iter().find_map(|name| {
         let claim = place.get(resources::PERSISTENT_VOLUME_CLAIMS, &name)?;
@@ -98,14 +99,14 @@ pub(crate) fn withheld(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding
         let finding = if said.message.starts_with("Multi-Attach") {
             Finding::new(
                 Reason::VolumeBusy,
-                format!("another node still has the volume of claim {}", word(&name)),
+                format!("another node still has the volume of PVC {} attached", word(&name)),
                 pod::RELEASE,
             )
         } else {
             Finding::new(
                 Reason::VolumeFailed,
                 quote(&said.message),
-                "Look at the log of the volume's driver",
+                "Check the logs of the volume's driver",
             )
         };
         Some(finding.since(said.first))
@@ -114,16 +115,16 @@ pub(crate) fn withheld(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding
 
 fn missing(place: &NamespaceView<'_>, pod: &Value, name: &str, is_made: bool) -> Finding {
     if !is_made {
-        let next = "Make it, or correct claimName in the pod's spec";
-        return Finding::new(Reason::ClaimMissing, format!("there is no claim {name}"), next);
+        let next = "Create the PVC, or correct claimName in the pod's spec";
+        return Finding::new(Reason::ClaimMissing, format!("there is no PVC {name}"), next);
     }
     match place.said(pod, "FailedBinding", |_| true) {
         Some(said) => Finding::new(
             Reason::ClaimMissing,
             quote(&said.message),
-            "Correct the volumeClaimTemplate, or have the limit raised",
+            "Correct the volumeClaimTemplate, or raise the limit",
         ),
-        None => Finding::waiting(Reason::Starting, format!("the claim {name} is about to be made")),
+        None => Finding::waiting(Reason::Starting, format!("PVC {name} is about to be created")),
     }
 }
 
@@ -131,42 +132,45 @@ impl Claim<'_, '_> {
     fn told(self) -> Trouble {
         let about = self.place.about(KIND, object::name(self.object));
         let (does, finding) = if object::deletion_timestamp(self.object).is_some() {
-            ("is not gone yet", self.ending())
+            ("is still terminating", self.ending())
         } else if text(self.object, &["status", "phase"]) != "Bound" {
             let finding = self.without_volume().unwrap_or_else(|| self.without_node());
             (
-                "has no volume",
+                "is not bound",
                 Finding {
                     since: finding.since.or(object::creation_timestamp(self.object)),
                     ..finding
                 },
             )
         } else if let Some(lost) = holds(self.object, "VolumeLost") {
-            let next = "Bring its machine or its disk back; else delete the claim and its pod, and restore its bytes into a new one";
+            let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and restore the \
+             data into a new PVC";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
-            ("has lost its bytes", finding.with(Severity::Critical))
+            ("has lost its data", finding.with(Severity::Critical))
         } else if let Some(finding) = self.closed() {
-            ("cannot be opened", finding)
+            ("is unavailable", finding)
         } else if let Some(finding) = self.growing() {
-            ("has not grown yet", finding)
+            ("has not been expanded yet", finding)
         } else if let Some(said) = holds(self.object, "VolumeDegraded") {
-            let next = "Bring that machine back, or see that another has room; `podium volumes` shows how far the copies are";
+            let next = "Bring that machine back online, or make sure that another has free space; `podium volumes` shows the \
+             replicas' sync progress";
             let because = quote(text(said, &["message"]));
-            ("lacks a copy", Finding::new(Reason::VolumeDegraded, because, next))
+            ("is missing a replica", Finding::new(Reason::VolumeDegraded, because, next))
         } else {
             return about.fine(&format!(
-                "has the volume {}",
+                "is bound to volume {}",
                 word(text(self.object, &["spec", "volumeName"]))
             ));
         };
         finding.told(&about, &format!("{about} {does}"))
     }
 
-    /// Of a replicated volume that has no copy in sync on a machine that is there.
+    /// Diagnoses a replicated volume that has no in-sync replica on an available machine.
     fn closed(self) -> Option<Finding> {
         let said = holds(self.object, "VolumeClosed")?;
         let next = format!(
-            "Bring back the machine whose copy is in sync; if it is gone for good, `podium volumes accept-loss {} -n {}` says what is lost",
+            "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volumes \
+             accept-loss {} -n {}` shows what data is lost",
             word(object::name(self.object)),
             self.place.name
         );
@@ -174,18 +178,19 @@ impl Claim<'_, '_> {
         Some(finding.with(Severity::Critical))
     }
 
-    /// `None` if it has one, or waits for the scheduler to choose a node.
+    /// Diagnoses an unbound PVC. Returns `None` if it is bound or is waiting for the scheduler to select a node.
     fn without_volume(self) -> Option<Finding> {
         let (name, volume) = (
             word(storage::class_of(self.object)),
             word(text(self.object, &["spec", "volumeName"])),
         );
-        let by_hand = "Make a PersistentVolume with its class, size, accessModes and volumeMode";
+        let by_hand = "Create a PersistentVolume with the PVC's storage class, size, accessModes and volumeMode";
         let class = match text(self.object, &["status", "phase"]) {
             "Bound" => return None,
             "Lost" => {
-                let because = format!("its volume {volume} is gone, or is another's");
-                let next = "Make that PersistentVolume again if its bytes are still there; else delete the claim";
+                let because =
+                    format!("its PersistentVolume {volume} is gone or is bound to another PVC");
+                let next = "Recreate the PersistentVolume if its data still exists; otherwise delete the PVC";
                 return Some(
                     Finding::new(Reason::VolumeLost, because, next).with(Severity::Critical),
                 );
@@ -193,27 +198,27 @@ impl Claim<'_, '_> {
             _ if !volume.is_empty() => {
                 let said = self.place.said(self.object, "FailedBinding", |_| true);
                 let because = said.map_or_else(
-                    || format!("it does not get the volume {volume}"),
+                    || format!("it cannot bind to PersistentVolume {volume}"),
                     |it| quote(&it.message),
                 );
                 return Some(self.patient(
                     Reason::NoVolumeMatches,
                     because,
-                    "Correct that volume, or make the claim anew",
+                    "Correct the PersistentVolume, or recreate the PVC",
                 ));
             }
             _ if name.is_empty() => {
-                let next = format!("{by_hand}, or make the claim anew with a storageClassName");
+                let next = format!("{by_hand}, or recreate the PVC with a storageClassName");
                 return Some(self.patient(
                     Reason::NoVolumeMatches,
-                    "it has no class, and no free volume will do".to_owned(),
+                    "it has no storage class, and no available PersistentVolume matches".to_owned(),
                     &next,
                 ));
             }
             _ => self.place.of_cluster(resources::STORAGE_CLASSES, &name),
         };
         let Some(class) = class else {
-            let next = "Make that class, or make the claim anew with one that `kubectl get storageclass` shows";
+            let next = "Create the StorageClass, or recreate the PVC with a class from `kubectl get storageclass`";
             return Some(Finding::new(
                 Reason::ClassMissing,
                 format!("there is no StorageClass {name}"),
@@ -227,8 +232,9 @@ impl Claim<'_, '_> {
         if let Some(said) =
             failure.filter(|it| self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last))
         {
-            let next =
-                format!("Correct the claim or its class, or give {provisioner} what it lacks");
+            let next = format!(
+                "Correct the PVC or its StorageClass, or fix the error that {provisioner} reports"
+            );
             return Some(
                 Finding::new(Reason::ProvisioningFailed, quote(&said.message), next)
                     .since(said.first),
@@ -242,20 +248,20 @@ impl Claim<'_, '_> {
         Some(if provisioner == NO_PROVISIONER {
             self.patient(
                 Reason::NoVolumeMatches,
-                format!("no free volume of class {name} will do"),
+                format!("no available PersistentVolume of class {name} matches"),
                 by_hand,
             )
         } else {
-            let because = format!("the provisioner {provisioner} has not made one");
+            let because = format!("provisioner {provisioner} has not created a volume");
             self.patient(
                 Reason::ProvisioningFailed,
                 because,
-                "Wait; if it takes long, see that the driver is installed and runs",
+                "Wait; if this persists, check that the driver is installed and running",
             )
         })
     }
 
-    /// Of one that waits for the scheduler: what keeps its pod from a node.
+    /// Diagnoses a PVC that is waiting for the scheduler by reporting why its pod is not scheduled.
     fn without_node(self) -> Finding {
         let pods = self.pods().unwrap_or_default();
         let unplaced = pods.iter().filter(|it| text(it, &["spec", "nodeName"]).is_empty());
@@ -263,12 +269,15 @@ impl Claim<'_, '_> {
             unplaced.filter_map(|it| Some((object::name(it), pod::examine(self.place, it)?.1)));
         match ailing.next() {
             Some((name, finding)) => Finding {
-                because: format!("its pod {name} has no node: {}", finding.because),
+                because: format!("its pod {name} is not scheduled: {}", finding.because),
                 ..finding
             },
             None => Finding {
-                next: "Start a pod that has the claim".to_owned(),
-                ..Finding::waiting(Reason::Starting, "its class finds one when a pod needs it")
+                next: "Start a pod that uses the PVC".to_owned(),
+                ..Finding::waiting(
+                    Reason::Starting,
+                    "its StorageClass binds a volume only when a pod needs it",
+                )
             },
         }
     }
@@ -291,11 +300,11 @@ impl Claim<'_, '_> {
                 Some(why) => Finding::new(
                     Reason::GrowthFailed,
                     quote(why),
-                    format!("Make room, or ask for less; it must be more than {has}"),
+                    format!("Free up space, or request a smaller size that is still above {has}"),
                 ),
                 None => {
                     let because = format!(
-                        "it has {has} of {wanted}, and is given the rest by its driver while a pod has it"
+                        "its capacity is {has} of the requested {wanted}, and the driver expands it while a pod uses it"
                     );
                     Finding::waiting(Reason::Starting, because)
                 }
@@ -315,18 +324,20 @@ impl Claim<'_, '_> {
         {
             Some(pod) => Finding::new(
                 Reason::Ending,
-                format!("pod {pod} still has it"),
+                format!("pod {pod} still uses it"),
                 format!("Delete the pod: `kubectl delete pod {pod} -n {}`", self.place.name),
             ),
-            None if others.is_empty() => {
-                Finding::new(Reason::Ending, "it stays while a pod has it", "Delete its pods")
-            }
+            None if others.is_empty() => Finding::new(
+                Reason::Ending,
+                "it is protected while a pod uses it",
+                "Delete the pods that use the PVC",
+            ),
             None => namespace::finalizers(&others.join(", ")),
         };
         finding.with(self.place.inquiry.patient(ENDS_WITHIN_SECONDS, since)).since(since)
     }
 
-    /// What is no trouble while the claim is young.
+    /// Builds a finding that becomes a warning only after the PVC's provisioning grace period.
     fn patient(self, reason: Reason, because: String, next: &str) -> Finding {
         let severity = self
             .place
@@ -335,7 +346,7 @@ impl Claim<'_, '_> {
         Finding::new(reason, because, next).with(severity)
     }
 
-    /// The pods that name it, if they may be searched for.
+    /// Returns the pods that refer to the PVC, or `None` if the search budget is exhausted.
     fn pods(self) -> Option<Vec<Value>> {
         let (inquiry, name) =
             (Some(self.place.inquiry).filter(|it| it.may_search())?, object::name(self.object));

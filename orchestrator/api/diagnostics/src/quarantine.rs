@@ -91,6 +91,6 @@ fn trouble(event: &Value) -> Trouble {
         .with(Severity::Critical)
         .since(time_of(&event["firstTimestamp"]))
         .told(&about, &what);
-    // The object may have another trouble under its plain name.
+    // The object may have another diagnosis under its plain name.
     Trouble { name: format!("{}:quarantined", told.name), ..told }
 }

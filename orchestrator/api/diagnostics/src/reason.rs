@@ -1,18 +1,16 @@
-//! The causes that are told apart, each in one word. Programs rely on the words: they are only ever added to.
+//! Machine-readable diagnosis reasons. Clients depend on them, so reasons are only ever added.
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $word:ident,)+) => {
-        /// A cause. Of two troubles that are equally bad, the one whose reason stands first here is told first: it may cause the other.
+        /// The cause of a problem. At equal severity, a reason declared earlier is listed first, because it may cause the later one.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Reason {
             $($(#[doc = $doc])+ $word,)+
         }
 
         impl Reason {
-            /// All of them.
             pub const ALL: &'static [Self] = &[$(Self::$word,)+];
 
-            /// The word.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self {
@@ -24,123 +22,123 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// Nobody leads the store.
+    /// The store has no leader.
     NoQuorum,
     /// A backup is being restored, and no controller runs.
     Restoring,
-    /// A machine that votes is silent.
+    /// A voter is unreachable.
     VoterDown,
-    /// A machine is silent.
+    /// A machine is unreachable.
     NodeDown,
     /// Reconciliation of an object is suspended after a panic.
     Quarantined,
-    /// A machine says that it cannot run pods.
+    /// A machine reports that it cannot run pods.
     NodeNotReady,
-    /// The store takes no new objects.
+    /// The store is full and rejects new objects.
     StoreFull,
-    /// More is asked than the leader can do.
+    /// The leader cannot keep up with the load.
     Overloaded,
-    /// The pod network has no part for another node, or for few.
+    /// The pod network has few or no pod CIDRs left for new nodes.
     PodNetworkFull,
     /// A machine's disk is full.
     DiskFull,
-    /// A machine is short of memory or of processes.
+    /// A machine is under memory or PID pressure.
     NodePressure,
     /// A machine's disk is slow.
     DiskSlow,
-    /// A machine's disk is dying.
+    /// A machine's disk is failing.
     DiskFailing,
-    /// A machine's clock is not that of the others.
+    /// A machine's clock differs from the other machines' clocks.
     ClockSkewed,
-    /// A machine's packets are larger than its network carries.
+    /// A machine's MTU exceeds the path MTU of its network.
     MTUTooLarge,
-    /// The nameservers of a machine do not answer.
+    /// A machine's nameservers are not responding.
     NameserversSilent,
     /// A machine has a device without a driver.
     DriverMissing,
-    /// A machine has not taken a config.
+    /// A machine has rejected a machine config.
     ConfigRefused,
-    /// A blank machine waits to be let in.
+    /// An unprovisioned machine is waiting for approval.
     NotApproved,
-    /// A new version has not worked, and the machines go back.
+    /// A new version has failed, and the machines are rolling back.
     UpgradeFailed,
-    /// A machine does not take the image of a new version.
+    /// A machine rejects the image of a new version.
     UpgradeRefused,
-    /// A disruption budget keeps pods on a node that is to be emptied.
+    /// A PodDisruptionBudget blocks a node drain.
     DrainBlocked,
-    /// A webhook does not answer.
+    /// A webhook is not responding.
     WebhookDown,
-    /// The server of an APIService does not answer.
+    /// An aggregated API server is not responding.
     APIServiceDown,
-    /// A policy, a webhook or the namespace's level of security does not let pods be made.
+    /// An admission policy, a webhook or the namespace's Pod Security level denies pod creation.
     PolicyForbids,
-    /// A quota or a LimitRange does not let pods be made.
+    /// A ResourceQuota or a LimitRange denies pod creation.
     QuotaExceeded,
-    /// The API does not let pods be made, for another reason.
+    /// The API server rejects pod creation for another reason.
     CreateRefused,
-    /// The registry has no such image, or its name is none.
+    /// The registry has no such image, or the image name is invalid.
     ImageNotFound,
-    /// The registry wants a password, and the pod has none: it names no Secret, or one that is not there.
+    /// The registry requires credentials, and the pod's image pull Secret is unset or does not exist.
     PullSecretMissing,
-    /// The registry does not take the pod's password.
+    /// The registry rejects the pod's credentials.
     PullSecretRefused,
-    /// The registry cannot be reached, or is not believed.
+    /// The registry is unreachable or untrusted.
     RegistryUnreachable,
-    /// The image cannot be had, for another reason.
+    /// The image pull fails for another reason.
     PullFailed,
-    /// A ConfigMap, a Secret or a key of one is not there.
+    /// A ConfigMap, a Secret or one of their keys does not exist.
     ConfigMissing,
-    /// The volume of a claim is gone.
+    /// A PVC's volume is lost.
     VolumeLost,
-    /// No machine that is there has a copy of a replicated volume that is in sync.
+    /// No available machine has an in-sync replica of a replicated volume.
     VolumeClosed,
-    /// A replicated volume has fewer copies in sync than it should.
+    /// A replicated volume has fewer in-sync replicas than desired.
     VolumeDegraded,
     /// A StorageClass, IngressClass or GatewayClass does not exist.
     ClassMissing,
-    /// No free volume will do for a claim, and nobody makes one.
+    /// No available PersistentVolume matches a PVC, and no provisioner will create one.
     NoVolumeMatches,
-    /// The provisioner of a claim fails, or is silent.
+    /// A PVC's provisioner fails or does not respond.
     ProvisioningFailed,
-    /// The claim of a pod is not there.
+    /// A pod's PVC does not exist.
     ClaimMissing,
-    /// Another node or pod has a volume that is for one.
+    /// An exclusive volume is in use by another node or pod.
     VolumeBusy,
-    /// The driver of a volume cannot grow it.
+    /// The driver cannot expand a volume.
     GrowthFailed,
-    /// A volume cannot be made, for another reason.
+    /// A volume cannot be set up for another reason.
     VolumeFailed,
-    /// A container or its pod cannot be made, or its program cannot be run.
+    /// A container or its pod sandbox cannot be created, or its command cannot be executed.
     StartFailed,
-    /// A port of the node is in use.
+    /// A host port is in use.
     PortTaken,
     /// The nodes have a taint that the pod does not tolerate.
     Tainted,
-    /// No node has room.
+    /// No node has enough free resources.
     NoRoom,
-    /// No node is one that the pod asks for, or may be on.
+    /// No node satisfies the pod's placement constraints.
     NoNodeMatches,
-    /// No scheduler takes the pod, or a gate holds it.
+    /// No scheduler handles the pod, or a scheduling gate blocks it.
     NotScheduled,
-    /// A container took more memory than it may.
+    /// A container was OOM-killed.
     OutOfMemory,
-    /// A container ends again and again.
+    /// A container exits repeatedly.
     CrashLoop,
     /// A probe fails.
     ProbeFailing,
-    /// A pod had to leave its node.
+    /// A pod was evicted from its node.
     Evicted,
-    /// A pod has failed for good.
+    /// A pod has failed permanently.
     PodFailed,
-    /// A Job has failed for good.
+    /// A Job has failed permanently.
     JobFailed,
-    /// A rollout has missed its deadline, for no cause that its pods show.
+    /// A rollout exceeded its progress deadline, and its pods show no cause.
     RolloutStuck,
     /// A Service selects no pod.
     NoPodMatches,
-    /// A Service leads to a port that its pods do not have.
+    /// A Service targets a port that its pods do not declare.
     WrongTargetPort,
-    /// A Service has nothing behind it, for another reason.
+    /// A Service has no ready endpoints for another reason.
     NoEndpoints,
     /// A LoadBalancer has no address.
     NoAddress,
@@ -150,23 +148,23 @@ reasons! {
     BackendMissing,
     /// A Gateway or route is not accepted, or its references do not resolve.
     NotAccepted,
-    /// A backup was not taken, or lacks something.
+    /// A backup failed or is incomplete.
     BackupFailed,
     /// The latest backup cannot be read.
     RehearsalFailed,
-    /// Finalizers keep what was deleted.
+    /// Finalizers block a deletion.
     FinalizerWaits,
-    /// A namespace has more to read than one look may: not all of it was examined.
+    /// A namespace exceeds the read budget of one request and was only partly examined.
     Incomplete,
     /// A node is cordoned.
     Cordoned,
-    /// Somebody has paused or suspended it.
+    /// The object is paused or suspended.
     Paused,
-    /// Machines go to another version.
+    /// Machines are being upgraded.
     Upgrading,
-    /// It is on its way.
+    /// The object is starting.
     Starting,
-    /// It ends.
+    /// The object is terminating.
     Ending,
     /// Nothing is wrong.
     Fine,

@@ -1,4 +1,4 @@
-//! Pods that the API does not let be made. Nobody sees its answer but a controller, which writes it down as an event.
+//! Diagnosis of pod creations that the API server rejects. Only the controller sees the error, and records it as an Event.
 
 use serde_json::Value;
 
@@ -7,11 +7,11 @@ use crate::summary::{changed, holds, text};
 use crate::trouble::{Finding, between, quote, word};
 use crate::{Reason, cluster, extension};
 
-/// Why an owner that lacks something cannot make it, if it cannot.
+/// Reports why a controller cannot create the missing objects of `owner`, if creation is failing.
 pub(crate) fn of(place: &NamespaceView<'_>, owner: &Value) -> Option<Finding> {
     let said = place.said(owner, "FailedCreate", |_| true);
     let said = said.filter(|it| place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last));
-    // A condition has only the first refusal, but is there when the store takes no events.
+    // The condition holds only the first error, but is available even when the store rejects Events.
     let failure = holds(owner, "ReplicaFailure");
     let message =
         said.as_ref().map(|it| &*it.message).or(failure.map(|it| text(it, &["message"])))?;
@@ -24,7 +24,7 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
     let message = message.trim_start_matches("Error creating: ");
     let message = message.split_once(" is forbidden: ").map_or(message, |it| it.1);
     let (said, has) = (quote(message), |words: &str| message.contains(words));
-    // These come first: behind them stands whatever their authors like.
+    // Match denials first, because they are followed by arbitrary text from the policy's author.
     if has("denied request") || has("denied the request") {
         let named = between(message, "admission webhook \"", "\"").or(between(
             message,
@@ -33,13 +33,14 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
         ));
         let named = named.map_or_else(|| "that".to_owned(), word);
         let next = format!(
-            "Change the pod's template as {named} demands, or ask whoever keeps that policy for an exception"
+            "Change the pod template as {named} requires, or ask the policy's owner for an exception"
         );
         return Finding::new(Reason::PolicyForbids, said, next);
     }
     if has("violates PodSecurity") {
         let next = format!(
-            "Take that out of the pod's template, or have the policy eased: the label pod-security.kubernetes.io/enforce of namespace {namespace}"
+            "Remove the violation from the pod template, or relax the policy with the label \
+             pod-security.kubernetes.io/enforce of namespace {namespace}"
         );
         return Finding::new(Reason::PolicyForbids, format!("the template {said}"), next);
     }
@@ -49,13 +50,13 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
         let why = quote(why.trim_start_matches("failed to call webhook: "));
         let next = match extension::configuration_of(place.inquiry, name) {
             Some(it) => format!(
-                "Bring the webhook's server back (`podium why {it}`), or go on without it: `kubectl delete {it}`"
+                "Bring the webhook's server back online (`podium why {it}`), or remove the webhook: `kubectl delete {it}`"
             ),
-            None => "Have the webhook's server brought back, or the webhook taken out".to_owned(),
+            None => "Ask an administrator to bring the webhook's server back online or to remove the webhook".to_owned(),
         };
         return Finding::new(
             Reason::WebhookDown,
-            format!("the webhook {} does not answer ({why})", word(name)),
+            format!("the webhook {} is not responding ({why})", word(name)),
             next,
         );
     }
@@ -64,7 +65,7 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
     {
         let name = word(name);
         let next = format!(
-            "Ask for less, end other pods, or have the quota raised: `kubectl edit resourcequota {name} -n {namespace}`"
+            "Request less, stop other pods, or raise the quota: `kubectl edit resourcequota {name} -n {namespace}`"
         );
         return Finding::new(
             Reason::QuotaExceeded,
@@ -74,7 +75,7 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
     }
     if let Some(name) = between(message, "failed quota: ", ": must specify") {
         let next = format!(
-            "Give each container the requests and limits that the quota {} counts",
+            "Give each container the requests and limits that the quota {} tracks",
             word(name)
         );
         return Finding::new(Reason::QuotaExceeded, said, next);
@@ -88,5 +89,9 @@ fn understand(place: &NamespaceView<'_>, message: &str) -> Finding {
     if has("the store has no room") {
         return cluster::full_store();
     }
-    Finding::new(Reason::CreateRefused, said, "Make what is missing, or correct the pod's template")
+    Finding::new(
+        Reason::CreateRefused,
+        said,
+        "Create the missing object, or correct the pod template",
+    )
 }

@@ -1,4 +1,4 @@
-//! Services that lead nowhere: for what is wrong with their pods, for their selector, or for their ports.
+//! Diagnosis of Services without working endpoints, caused by unhealthy pods, a wrong selector or a wrong targetPort.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,39 +14,39 @@ use crate::summary::{ObjectSummary, text};
 use crate::trouble::{Finding, Severity, Trouble, of_one, quote};
 use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 
-/// Of the pods of a Service without endpoints, so many are asked why.
+/// Maximum number of pods diagnosed for a Service without endpoints.
 const ASKED_MAX: usize = 16;
-/// Labels that are offered in the place of one that no pod has.
+/// Maximum number of label suggestions for a selector that matches no pod.
 const OFFERED_MAX: usize = 4;
-/// A Service and its pods are made together, in any order.
+/// Grace period, because a Service and its pods are created together, in any order.
 const PODS_COME_WITHIN_SECONDS: i64 = 5;
-/// These lead to the nodes themselves.
+/// These Services are served by the nodes themselves.
 const BUILT_IN: [(&str, &str); 2] = [(DEFAULT, "kubernetes"), (SYSTEM, "kube-dns")];
 
-/// The labels that a workload gives its pods.
+/// The labels in a workload's pod template.
 pub(crate) struct Template {
     kind: &'static str,
     name: String,
     labels: Value,
 }
 
-/// The EndpointSlices of one Service. They are parsed once, when they are first asked for.
+/// The EndpointSlices of one Service, parsed once on first use.
 #[derive(Default)]
 pub(crate) struct Slices<'a> {
     glances: Vec<ObjectSummary<'a>>,
     leads: OnceCell<EndpointSummary>,
 }
 
-/// What they say.
+/// Summary of a Service's EndpointSlices.
 #[derive(Default)]
 struct EndpointSummary {
-    /// The pod of the first ready endpoint; empty if that is no pod.
+    /// The pod name of the first ready endpoint, or empty if that endpoint is not a pod.
     ready: Option<String>,
-    /// The names of their ports.
+    /// The port names in the slices.
     ports: BTreeSet<String>,
 }
 
-/// Each that leads nowhere costs a walk through the pods, so no more are examined than are listed.
+/// Diagnoses all Services in a namespace. Each one without endpoints costs a scan of the pods, so no more are examined than can be listed.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut walks = 0;
     let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
@@ -59,7 +59,7 @@ pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     told.take_while(|_| !place.is_spent()).flatten().filter(Trouble::is_wrong).collect()
 }
 
-/// How the Service of this name is.
+/// Diagnoses the named Service.
 pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
     let service = place.get(resources::SERVICES, name)?;
     Some(serving(place, &service).unwrap_or_else(|| empty(place, &service)))
@@ -82,14 +82,13 @@ pub(crate) fn has_endpoint(place: &NamespaceView<'_>, name: &str) -> bool {
     leads(place, name, |it| it.ready.is_some())
 }
 
-/// How it is, if something is behind it or nothing has to be.
+/// Diagnoses a Service that has ready endpoints or needs none. Returns `None` for any other.
 fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     let name = object::name(service);
     let about = place.about("Service", name);
     if service["spec"]["type"] == "ExternalName" {
         return Some(
-            about
-                .fine(&format!("is another name for {}", text(service, &["spec", "externalName"]))),
+            about.fine(&format!("is an alias for {}", text(service, &["spec", "externalName"]))),
         );
     }
     if BUILT_IN.contains(&(place.name, name)) && selector(service).is_none() {
@@ -98,24 +97,24 @@ fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     let pod = leads(place, name, |it| it.ready.clone())?;
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
     Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
-        Some(finding) => finding.told(&about, &format!("{about} misses its pods")),
+        Some(finding) => finding.told(&about, &format!("{about} does not reach its pods")),
         None => {
             load_balancer::of(place, service).unwrap_or_else(|| about.fine("has ready endpoints"))
         }
     })
 }
 
-/// Why nothing is behind it.
+/// Diagnoses a Service without ready endpoints.
 fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
     let about = place.about("Service", object::name(service));
-    let nowhere = format!("{about} leads nowhere");
+    let nowhere = format!("{about} has no ready endpoints");
     let made = object::creation_timestamp(service);
     let Some(selector) = selector(service) else {
         let because = "it has no selector, and no EndpointSlice with a ready address";
         let finding = Finding::new(
             Reason::NoEndpoints,
             because,
-            "Give it a selector, or make an EndpointSlice for it",
+            "Add a selector, or create an EndpointSlice for the Service",
         );
         return finding
             .with(place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made))
@@ -137,7 +136,8 @@ fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
         }
     };
     if let Some(ready) = pods.iter().find(|it| it.serves()) {
-        let waits = || Finding::waiting(Reason::Starting, "its pods are about to be entered");
+        let waits =
+            || Finding::waiting(Reason::Starting, "its pods are about to be added as endpoints");
         return place
             .whole(ready)
             .and_then(|pod| wrong_port(place, service, &pod))
@@ -150,7 +150,9 @@ fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
     }
     match maker(place, &selector) {
         Some(maker) if maker.is_wrong() => follows(maker.into_finding(), &nowhere),
-        Some(maker) => about.fine(&format!("has no pods, and {} wants none now", maker.about)),
+        Some(maker) => {
+            about.fine(&format!("has no pods, and {} currently needs none", maker.about))
+        }
         None => {
             let severity = place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made);
             unmatched(place, &selector).with(severity).since(made).told(&about, &nowhere)
@@ -163,7 +165,7 @@ fn selector(service: &Value) -> Option<LabelSelector> {
     labels.as_object().is_some_and(|it| !it.is_empty()).then(|| LabelSelector::from_map(labels))
 }
 
-/// Asks what the slices of a Service say.
+/// Calls a closure with the summary of a Service's EndpointSlices.
 fn leads<T>(
     place: &NamespaceView<'_>,
     service: &str,
@@ -195,7 +197,8 @@ fn ready_endpoint(slice: &Value) -> Option<&Value> {
     list_at(slice, &["endpoints"]).iter().find(|it| it["conditions"]["ready"] != false)
 }
 
-/// Pods need not say where they listen, so a number is only doubted if all containers do say it, and no port of the Service fits.
+/// Detects a wrong targetPort. Declaring ports is optional, so a numeric port is reported only if every container declares ports and no
+/// Service port matches.
 fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<Finding> {
     let declared: Vec<&Value> =
         pod::containers(pod).flat_map(|it| list_at(it, &["ports"])).collect();
@@ -204,7 +207,7 @@ fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option
     let known: BTreeSet<String> = known.collect();
     let is_declared = |target: &Value| known.contains(&target.to_string());
     let ports = list_at(service, &["spec", "ports"]);
-    // Other pods may have a name that this one lacks.
+    // Other pods may declare a port name that this pod lacks.
     let is_led = |port: &Value| {
         leads(place, object::name(service), |it| it.ports.contains(text(port, &["name"])))
     };
@@ -223,20 +226,20 @@ fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option
     };
     let has = quote(&declared.iter().map(name).collect::<Vec<_>>().join(", "));
     let has = if has.is_empty() {
-        "name no ports".to_owned()
+        "declare no ports".to_owned()
     } else {
-        format!("say that they listen on {has}")
+        format!("declare that they listen on {has}")
     };
     let next = format!(
         "Correct targetPort (`kubectl edit service {} -n {}`); if it is right, add it to the container's ports",
         object::name(service),
         place.name
     );
-    let because = format!("its targetPort is {}, and they {has}", wrong["targetPort"]);
+    let because = format!("its targetPort is {}, but the pods {has}", wrong["targetPort"]);
     Some(Finding::new(Reason::WrongTargetPort, because, next))
 }
 
-/// How the workload is whose pods the selector would take.
+/// Diagnoses the workload whose pod template matches the selector.
 fn maker(place: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble> {
     let templates = place.templates.get_or_init(|| {
         let kinds = workload::KINDS
@@ -256,7 +259,7 @@ fn maker(place: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble>
     workload::one(place, template.kind, &template.name).into_iter().next()
 }
 
-/// No pod has these labels; what pods have under the same keys shows a slip of the pen.
+/// Diagnoses a selector that matches no pod. Lists the pods' values for the same keys, to reveal a typo.
 fn unmatched(place: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
     let mut offered = BTreeSet::new();
     for pod in place.pods().values().flatten().filter(|it| it.is_active()) {

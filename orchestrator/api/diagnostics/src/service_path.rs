@@ -1,12 +1,12 @@
-//! The way of a pod's connection to a Service, and where it ends.
+//! Static connectivity trace from a pod to a Service, which finds where connections are dropped.
 //!
 //! ```text
-//!  pod ─► name ─► port ─► endpoints ─► egress ─► ingress ─► node
+//!  pod ─► DNS ──► port ─► endpoints ─► egress ─► ingress ─► node
 //!                 └──────────────── for each port ─────────────┘
 //! ```
 //!
-//! No packet is sent. The walk asks what nodes ask when they program their kernels: [`podium_types::backends`] which endpoints, and
-//! [`podium_network_policy::judge`] whether. Whether a container listens, it cannot know.
+//! No packet is sent. The trace uses the code that nodes use to program the kernel: [`podium_types::backends`] selects the endpoints, and
+//! [`podium_network_policy::judge`] evaluates NetworkPolicies. It cannot detect whether a container is listening.
 
 mod endpoints;
 mod start;
@@ -21,22 +21,22 @@ use serde_json::{Value, json};
 
 use crate::summary::text;
 
-/// The objects that a walk rests on. What the asker may not read is left out, and the walk says what it could not look at.
+/// The input objects of a trace. Objects that the user may not read are omitted, and the trace reports what it could not check.
 #[derive(Debug, Clone, Default)]
 pub struct PathInputs {
-    /// The client.
+    /// The client pod.
     pub pod: Value,
-    /// Where it connects to.
+    /// The destination Service.
     pub service: Value,
-    /// One of its ports, by name or number; else all.
+    /// The Service port to trace, by name or number. `None` traces all ports.
     pub port: Option<String>,
-    /// Its EndpointSlices.
+    /// The Service's EndpointSlices.
     pub slices: Vec<Value>,
-    /// The pods of its namespace.
+    /// The pods in the Service's namespace.
     pub pods: Vec<Value>,
-    /// The namespaces of both, and `kube-system`.
+    /// The namespaces of the client and the Service, and `kube-system`.
     pub namespaces: Vec<Value>,
-    /// The NetworkPolicies of both their namespaces.
+    /// The NetworkPolicies in the namespaces of the client and the Service.
     pub policies: Option<Vec<Value>>,
     /// All nodes.
     pub nodes: Option<Vec<Value>>,
@@ -44,60 +44,58 @@ pub struct PathInputs {
     pub names: Option<IpAddr>,
 }
 
-/// What a connection passes.
+/// A stage on a connection's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Stage {
-    /// The client itself.
+    /// The client pod.
     Pod,
-    /// The Service's name is looked up.
+    /// DNS resolution of the Service's name.
     Name,
     /// The Service's address and port.
     Port,
-    /// Its node chooses among the endpoints.
+    /// Endpoint selection on the client's node.
     Endpoints,
-    /// The policies of the client.
+    /// The client's egress NetworkPolicies.
     Egress,
-    /// The policies of the endpoints.
+    /// The endpoints' ingress NetworkPolicies.
     Ingress,
-    /// The way between the nodes.
+    /// The network path between the nodes.
     Node,
 }
 
-/// What becomes of connections there.
+/// The effect of a stage on connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Outcome {
-    /// All that came so far go on.
+    /// All connections that reach the stage pass.
     Passes,
-    /// It cannot be told.
+    /// The outcome cannot be determined.
     Unknown,
-    /// Some end here, or may.
+    /// Some connections fail or may fail.
     Partly,
-    /// All end here.
+    /// All connections fail.
     Ends,
 }
 
-/// One thing that is said of a stage.
+/// One result of a trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
-    /// Of which.
     pub stage: Stage,
-    /// What becomes of connections.
     pub outcome: Outcome,
-    /// In a sentence.
+    /// A one-sentence explanation.
     pub said: String,
-    /// What to do; empty if nothing.
+    /// The remedy, or empty if none is needed.
     pub next: String,
 }
 
 impl Step {
-    /// Whether connections are lost here.
+    /// Whether connections fail at this step.
     #[must_use]
     pub fn is_wrong(&self) -> bool {
         matches!(self.outcome, Outcome::Partly | Outcome::Ends)
     }
 }
 
-/// The steps in a connection's order. After a name that is not found it goes on as a client would that knows the address.
+/// Traces a connection and returns the steps in order. After a DNS failure, continues as if the client knew the address.
 #[must_use]
 pub fn walk(facts: &PathInputs) -> Vec<Step> {
     let policies = facts.policies.iter().flatten().map(Policy::of).collect();
@@ -136,14 +134,14 @@ impl<'a> PathTrace<'a> {
         self.facts.nodes.iter().flatten().find(|node| object::name(node) == name)
     }
 
-    /// The address that the client's node has among its pods.
+    /// The address of the client's node within its pod CIDR.
     fn home_address(&self, ipv6: bool) -> Option<IpAddr> {
         let parts = list_at(self.node(self.home())?, &["spec", "podCIDRs"]).iter();
         let mut parts = parts.filter_map(|part| part.as_str()?.parse::<Cidr>().ok());
         parts.find(|part| part.is_ipv6() == ipv6).map(Cidr::first)
     }
 
-    /// Of one that may not be read, only the label is known that every namespace has.
+    /// Returns a Namespace. If it is not readable, returns a stub with only the label that every namespace has.
     fn namespace(&self, name: &str) -> Value {
         let read = self.facts.namespaces.iter().find(|it| object::name(it) == name).cloned();
         read.unwrap_or_else(
@@ -160,7 +158,7 @@ fn has_ended(pod: &Value) -> bool {
     matches!(text(pod, &["status", "phase"]), "Succeeded" | "Failed")
 }
 
-/// The first few, and how many more.
+/// Formats the first few names and a count of the rest.
 fn listed(names: &[impl AsRef<str>]) -> String {
     const NAMED_MAX: usize = 4;
     let first: Vec<&str> = names.iter().take(NAMED_MAX).map(AsRef::as_ref).collect();

@@ -1,6 +1,6 @@
-//! The little that is read of every object: enough to know whose it is, and whether it needs a closer look.
+//! Cheap partial deserialization of stored objects: enough to find an object's owner and decide whether it needs a full parse.
 //!
-//! Names and labels are borrowed from the stored bytes, where they stand as they are: their letters need no escapes.
+//! Names and labels are borrowed from the stored bytes, since they never contain JSON escapes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use podium_types::time::{parse_time, time_of};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// See the module. One shape for all kinds: what a kind does not have stays empty.
+/// A partially parsed object of any kind. Fields that the kind lacks stay empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ObjectSummary<'a> {
@@ -100,12 +100,12 @@ impl<'a> ObjectSummary<'a> {
         serde_json::from_slice(bytes).ok().map(|glance: Self| Self { bytes, ..glance })
     }
 
-    /// The object with all its fields.
+    /// Parses the full object.
     pub(crate) fn whole(&self) -> Value {
         serde_json::from_slice(self.bytes).unwrap_or_default()
     }
 
-    /// What it takes to read it whole.
+    /// Size of the stored object in bytes, which is the cost of a full parse.
     pub(crate) fn size(&self) -> usize {
         self.bytes.len()
     }
@@ -118,7 +118,7 @@ impl<'a> ObjectSummary<'a> {
         self.metadata.creation_timestamp.and_then(parse_time)
     }
 
-    /// The kind and the name of its controller.
+    /// The kind and name of the controller owner.
     pub(crate) fn owner(&self) -> Option<(&str, &str)> {
         let owner = self.metadata.owner_references.iter().find(|it| it.controller)?;
         Some((&owner.kind, &owner.name))
@@ -133,7 +133,7 @@ impl<'a> ObjectSummary<'a> {
         self.status.conditions.iter().any(|it| it.kind == condition && it.status == "True")
     }
 
-    /// Whether it is a pod that runs or is to run.
+    /// Whether the pod is neither terminating nor in a terminal phase.
     pub(crate) fn is_active(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
             && !matches!(&*self.status.phase, "Succeeded" | "Failed")
@@ -143,7 +143,7 @@ impl<'a> ObjectSummary<'a> {
         self.is_active() && self.is("Ready")
     }
 
-    /// Whether it is a pod with which surely nothing is wrong.
+    /// Whether the pod is certainly healthy.
     pub(crate) fn is_calm(&self) -> bool {
         let Status { phase, container_statuses, init_container_statuses, .. } = &self.status;
         let mut containers = container_statuses.iter().chain(init_container_statuses);
@@ -152,17 +152,17 @@ impl<'a> ObjectSummary<'a> {
     }
 }
 
-/// Whether a text stands in an object: the cheapest look of all, to pass over most.
+/// Substring search in a stored object. This is the cheapest filter, used to skip most objects.
 pub(crate) fn mentions(bytes: &[u8], text: &str) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|all| all.contains(text))
 }
 
-/// The text at a path; empty if there is none.
+/// The string at a path, or an empty string.
 pub(crate) fn text<'a>(value: &'a Value, path: &[&str]) -> &'a str {
     str_at(value, path).unwrap_or_default()
 }
 
-/// A condition of an object; null if it has no such.
+/// An object's condition of the given type, or null.
 pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     let all = list_at(object, &["status", "conditions"]);
     all.iter().find(|it| it["type"] == kind).unwrap_or(&Value::Null)
@@ -173,7 +173,7 @@ pub(crate) fn holds<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     Some(condition(object, kind)).filter(|it| it["status"] == "True")
 }
 
-/// Since when a condition is what it is.
+/// A condition's `lastTransitionTime`.
 pub(crate) fn changed(condition: &Value) -> Option<Timestamp> {
     time_of(&condition["lastTransitionTime"])
 }

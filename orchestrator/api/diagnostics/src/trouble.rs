@@ -1,4 +1,4 @@
-//! What is told, and how its sentences are made.
+//! Diagnosis results (Trouble objects) and the formatting of their messages.
 
 use jiff::Timestamp;
 use podium_types::namespace::SYSTEM;
@@ -7,66 +7,64 @@ use serde_json::{Value, json};
 
 use crate::Reason;
 
-/// Of what others have said, so much is quoted…
+/// Maximum characters quoted from another component's message.
 const QUOTED_LETTERS_MAX: usize = 400;
-/// …and no sentence is longer than this, whatever names are in it.
+/// Maximum characters in a sentence, including any names in it.
 const LETTERS_MAX: usize = 900;
 
-/// How bad it is, the worst first.
+/// The severity of a diagnosis, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Something does not serve.
+    /// Something is unavailable.
     Critical,
-    /// Somebody has to act.
+    /// User action is required.
     Warning,
-    /// It goes on by itself, or is as somebody wants it for now.
+    /// The state resolves by itself, or is intentional for now.
     Waiting,
     /// Nothing is wrong.
     Fine,
 }
 
-/// An object.
+/// A reference to the diagnosed object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectRef {
-    /// `Deployment`
+    /// For example `Deployment`.
     pub kind: String,
-    /// Empty for what is of the whole cluster.
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// Its name.
     pub name: String,
 }
 
-/// How an object is.
+/// The diagnosis of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
-    /// `deployment.web`. Further troubles of the same object have their reason behind a colon.
+    /// For example `deployment.web`. Additional diagnoses of the same object append a colon and their reason.
     pub name: String,
-    /// Where it is listed.
+    /// The namespace in which the diagnosis is listed.
     pub namespace: String,
-    /// Of what.
+    /// The diagnosed object.
     pub about: ObjectRef,
-    /// How bad it is.
     pub severity: Severity,
-    /// The first cause, in one word.
+    /// The root cause in machine-readable form.
     pub reason: Reason,
-    /// The same in one sentence.
+    /// The root cause as one sentence.
     pub cause: String,
-    /// What to do.
+    /// The remedy.
     pub next: String,
-    /// When it began, if that is known.
+    /// When the problem began, if known.
     pub since: Option<Timestamp>,
-    /// How many pods or machines have it.
+    /// Number of affected pods or machines.
     pub affected: usize,
-    /// Whether it follows from another that is listed too.
+    /// Whether this is a consequence of another listed problem.
     pub(crate) follows: bool,
 }
 
-/// A cause, before it is known of what it will be told: a pod's is told of its Deployment and of its Service, too.
+/// A cause that is not yet tied to an object. A pod's finding is also reported for its Deployment and its Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) severity: Severity,
     pub(crate) reason: Reason,
-    /// A clause that stands by itself, for one pod as for many: `the registry has no image x`.
+    /// A self-contained clause that fits one pod or many: `the registry has no image x`.
     pub(crate) because: String,
     pub(crate) next: String,
     pub(crate) since: Option<Timestamp>,
@@ -77,7 +75,7 @@ impl ObjectRef {
         Self { kind: word(kind), namespace: namespace.to_owned(), name: word(name) }
     }
 
-    /// That nothing is wrong with it; `how` follows its name.
+    /// Builds the diagnosis of a healthy object. `how` follows the object's name in the message.
     pub(crate) fn fine(&self, how: &str) -> Trouble {
         let finding = Finding::new(Reason::Fine, "", "").with(Severity::Fine);
         Trouble { affected: 0, ..finding.told(self, &format!("{self} {how}")) }
@@ -91,13 +89,13 @@ impl std::fmt::Display for ObjectRef {
 }
 
 impl Finding {
-    /// One that somebody has to act on.
+    /// Creates a finding that requires user action.
     pub(crate) fn new(reason: Reason, because: impl Into<String>, next: impl Into<String>) -> Self {
         let (because, next) = (because.into(), next.into());
         Self { severity: Severity::Warning, reason, because, next, since: None }
     }
 
-    /// One that goes on by itself.
+    /// Creates a finding that resolves by itself.
     pub(crate) fn waiting(reason: Reason, because: impl Into<String>) -> Self {
         Self::new(reason, because, "Wait").with(Severity::Waiting)
     }
@@ -114,7 +112,7 @@ impl Finding {
         (self.severity, self.reason)
     }
 
-    /// The sentence that begins with `what`, and goes on with the cause.
+    /// Builds a diagnosis whose message is `what` followed by the cause.
     pub(crate) fn told(self, about: &ObjectRef, what: &str) -> Trouble {
         let colon = if self.because.is_empty() { "" } else { ": " };
         let namespace = if about.namespace.is_empty() { SYSTEM } else { &about.namespace };
@@ -134,7 +132,7 @@ impl Finding {
 }
 
 impl Trouble {
-    /// As the API serves it.
+    /// Converts the diagnosis to its API representation.
     #[must_use]
     pub fn to_object(&self) -> Value {
         let ObjectRef { kind, namespace, name } = &self.about;
@@ -159,14 +157,14 @@ impl Trouble {
         (self.severity, self.follows, self.reason)
     }
 
-    /// As the cause of another.
+    /// Converts the diagnosis into the cause of another one.
     pub(crate) fn into_finding(self) -> Finding {
         let Self { severity, reason, cause, next, since, .. } = self;
         Finding { severity, reason, because: cause, next, since }
     }
 }
 
-/// The troubles of one object, the worst first, each with a name of its own.
+/// Sorts one object's diagnoses by severity and gives each a unique name.
 pub(crate) fn of_one(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     troubles.sort_by_key(Trouble::rank);
     for further in troubles.iter_mut().skip(1) {
@@ -175,18 +173,18 @@ pub(crate) fn of_one(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     troubles
 }
 
-/// What somebody else has said, as a part of a sentence.
+/// Shortens another component's message to one line for use in a sentence.
 pub(crate) fn quote(said: &str) -> String {
     line(said, QUOTED_LETTERS_MAX)
 }
 
-/// A name that somebody else has given, without what a shell would obey: people copy the commands that they are told.
+/// Strips shell metacharacters from an untrusted name, because users copy the suggested commands.
 pub(crate) fn word(said: &str) -> String {
     let is_plain = |it: &char| it.is_ascii_alphanumeric() || "._/-".contains(*it);
     said.chars().filter(is_plain).take(253).collect()
 }
 
-/// The text between two others.
+/// Returns the substring between two delimiters.
 pub(crate) fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
     Some(text.split_once(before)?.1.split_once(after)?.0)
 }

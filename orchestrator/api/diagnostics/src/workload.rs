@@ -1,4 +1,4 @@
-//! Workloads: what is wrong with their pods, each cause once, and why pods that should be there are not.
+//! Diagnosis of workloads: pod problems grouped by cause, and the reasons for missing pods.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::summary::{ObjectSummary, changed, condition, holds, text};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, rejected_pods};
 
-/// A pod that has failed and was replaced is told for so long; it may lie there for days.
+/// Time for which a failed and replaced pod is reported. The Pod object may remain for days.
 const FAILED_TOLD_SECONDS: i64 = 600;
 
 pub(crate) const KINDS: [(&str, GroupResource); 7] = [
@@ -26,10 +26,10 @@ pub(crate) const KINDS: [(&str, GroupResource); 7] = [
     ("StatefulSet", resources::STATEFUL_SETS),
 ];
 
-/// Pods with one cause: the first of them, and how many they are.
+/// Pods with the same cause: the first pod's problem, and their count.
 pub(crate) type Group = (PodProblem, usize);
 
-/// Of all workloads and pods of a namespace. A pod is told of its workload, if it has one.
+/// Diagnoses all workloads and pods in a namespace. A pod's problem is reported on its workload, if it has one.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut all = Vec::new();
     for (kind, resource) in &KINDS {
@@ -57,7 +57,7 @@ pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     all
 }
 
-/// Of one, whose kind is in lower case. Empty if it is not there.
+/// Diagnoses one workload. `kind` is in lower case. The result is empty if the workload does not exist.
 pub(crate) fn one(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     if let Some((kind, resource)) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind)) {
         return place.get(resource, name).map(|it| examine(place, kind, &it)).unwrap_or_default();
@@ -69,7 +69,7 @@ pub(crate) fn one(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trou
     owner.map(|(kind, name)| foreign(place, kind, name)).unwrap_or_default()
 }
 
-/// What is wrong with some pods, the worst first. Those that only start are left out where others are worse off.
+/// Groups pod problems by cause, most severe first. Pods that are merely starting are omitted if others have worse problems.
 pub(crate) fn groups<'g>(
     place: &NamespaceView<'_>,
     pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
@@ -96,7 +96,7 @@ pub(crate) fn groups<'g>(
     groups
 }
 
-/// At least one, the worst first.
+/// Returns at least one diagnosis of a workload, most severe first.
 pub(crate) fn examine(place: &NamespaceView<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
     let about = place.about(kind, object::name(object));
     let found = match kind {
@@ -114,12 +114,12 @@ fn settled(mut found: Vec<Trouble>) -> Vec<Trouble> {
     trouble::of_one(found)
 }
 
-/// Of an owner whose kind is not known here: its pods tell all.
+/// Diagnoses an owner of an unknown kind from its pods alone.
 fn foreign(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     let (about, pods) = (place.about(kind, name), of(place.pods(), kind, name));
     let found = of_pods(place, &about, &pods.iter().collect::<Vec<_>>());
     if found.is_empty() {
-        vec![about.fine("has nothing wrong with its pods")]
+        vec![about.fine("has no problems with its pods")]
     } else {
         settled(found)
     }
@@ -149,7 +149,7 @@ fn refused(
     let finding = rejected_pods::of(place, owner)?;
     Some(Trouble {
         affected: lacks,
-        ..finding.told(about, &format!("{about} cannot make its pods"))
+        ..finding.told(about, &format!("{about} cannot create its pods"))
     })
 }
 
@@ -161,7 +161,7 @@ fn number(value: &Value) -> usize {
     value.as_u64().and_then(|it| it.try_into().ok()).unwrap_or_default()
 }
 
-/// Those whose pods are to run for good.
+/// Diagnoses a workload whose pods run indefinitely.
 fn lasting(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
     let wanted = match &*about.kind {
         "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]),
@@ -197,7 +197,7 @@ fn lasting(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<
     }
     let has = format!("has {ready} of {wanted} pods ready");
     if found.is_empty() && ready < wanted {
-        let waits = Finding::waiting(Reason::Starting, "the others are about to be made");
+        let waits = Finding::waiting(Reason::Starting, "the others are about to be created");
         found.push(Trouble {
             affected: wanted.saturating_sub(ready),
             ..waits.told(about, &format!("{about} {has}"))
@@ -215,12 +215,12 @@ fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> 
         Finding::new(
             Reason::Paused,
             "it is paused",
-            format!("Let it go on: `kubectl rollout resume {argument}`"),
+            format!("Resume the rollout: `kubectl rollout resume {argument}`"),
         )
         .with(Severity::Waiting)
     } else if progress["reason"] == "ProgressDeadlineExceeded" {
         let next = format!(
-            "Wait longer (progressDeadlineSeconds), or go back: `kubectl rollout undo {argument}`"
+            "Raise progressDeadlineSeconds, or roll back: `kubectl rollout undo {argument}`"
         );
         Finding::new(
             Reason::RolloutStuck,
@@ -233,15 +233,15 @@ fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> 
     Some(
         finding
             .since(changed(progress))
-            .told(about, &format!("The rollout of {about} stands still")),
+            .told(about, &format!("The rollout of {about} is not progressing")),
     )
 }
 
-/// A Job, told of itself or of its CronJob.
+/// Diagnoses a Job. The result is reported on the Job or on its CronJob.
 fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble> {
     let pods = of(place.pods(), "Job", object::name(job));
     if holds(job, "Complete").or(holds(job, "SuccessCriteriaMet")).is_some() {
-        return vec![about.fine("has done its work")];
+        return vec![about.fine("has completed")];
     }
     if let Some(failed) = holds(job, "Failed").or(holds(job, "FailureTarget")) {
         let verdict = quote(text(failed, &["message"]));
@@ -262,7 +262,7 @@ fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble
             None => Finding::new(
                 Reason::JobFailed,
                 verdict,
-                "Mend that or raise the limit, then delete the Job and make it anew",
+                "Fix the cause or raise the limit, then delete and recreate the Job",
             ),
         };
         return vec![finding.since(changed(failed)).told(about, &format!("{about} has failed"))];
@@ -272,7 +272,7 @@ fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble
     }
     let mut found = of_pods(place, about, &pods.iter().collect::<Vec<_>>());
     let (wanted, running) = (number(&job["spec"]["parallelism"]), active(pods));
-    // Near its end a Job wants fewer pods than it may have.
+    // Near completion, a Job needs fewer pods than its parallelism allows.
     let left = job["spec"]
         .get("completions")
         .map(|it| number(it).saturating_sub(number(&job["status"]["succeeded"])));
@@ -280,26 +280,26 @@ fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble
     if lacks > 0 {
         found.extend(refused(place, about, job, lacks));
     }
-    if found.is_empty() { vec![about.fine("is at work")] } else { found }
+    if found.is_empty() { vec![about.fine("is running")] } else { found }
 }
 
-/// It is as its newest Job is.
+/// Diagnoses a CronJob by its newest Job.
 fn cron_job(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
     if object["spec"]["suspend"] == true {
         return vec![suspended(about)];
     }
     let last = time_of(&object["status"]["lastScheduleTime"]);
     if let Some(finding) = rejected_pods::of(place, object).filter(|it| it.since > last) {
-        return vec![finding.told(about, &format!("{about} cannot make its Job"))];
+        return vec![finding.told(about, &format!("{about} cannot create its Job"))];
     }
     match of(place.jobs(), "CronJob", &about.name).iter().max_by_key(|it| it.created()) {
         Some(newest) => place.whole(newest).map(|it| job(place, about, &it)).unwrap_or_default(),
-        None => vec![about.fine("waits for its time")],
+        None => vec![about.fine("is waiting for its next scheduled run")],
     }
 }
 
 fn suspended(about: &ObjectRef) -> Trouble {
     let finding =
-        Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false when it shall");
-    finding.with(Severity::Waiting).told(about, &format!("{about} does not run"))
+        Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false to resume it");
+    finding.with(Severity::Waiting).told(about, &format!("{about} is not running"))
 }

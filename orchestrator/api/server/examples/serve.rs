@@ -1,8 +1,8 @@
-//! The API alone: no controllers, no nodes, no containers. `exec` runs programs on this
-//! machine, `port-forward` reaches its ports, `logs` counts to ten.
+//! Standalone API server, without controllers, nodes or containers. `exec` runs local processes, `port-forward` connects to local ports,
+//! and `logs` prints ten numbered lines.
 //!
-//! `cargo run -p podium-api --example serve -- [PORT [FOLDER]]` listens on 127.0.0.1 and writes `kubeconfig` into the folder
-//! (default: `.podium/api`); the store is kept there too.
+//! `cargo run -p podium-api --example serve -- [PORT [DIR]]` listens on 127.0.0.1 and keeps `kubeconfig` and the store in the directory
+//! (default: `.podium/api`).
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -31,7 +31,7 @@ use tokio_rustls::TlsAcceptor;
 #[allow(dead_code, unreachable_pub, reason = "tests use more of it")]
 pub(crate) mod pki;
 
-/// Containers that are programs of this machine.
+/// Pod streams backed by local processes instead of containers.
 pub(crate) struct LocalStreams;
 
 impl PodStreams for LocalStreams {
@@ -156,7 +156,7 @@ async fn main() {
         podium_cel::Limits::default(),
     )));
     bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], port).await.expect("first objects");
-    // Refused if it has begun before.
+    // The store rejects this transaction if the token keys already exist.
     let keys = tokens::beginning(TransactionId(SystemIds.random())).expect("keys");
     pipeline.store().submit(keys).await.expect("answered");
 

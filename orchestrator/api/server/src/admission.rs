@@ -1,7 +1,7 @@
-//! What stands between a request and the store, in two lists: stages that may change an object, then stages that may
-//! only refuse it. Behind each come those that users have [`DynamicPlugin`]: policies and webhooks. All may wait for something.
+//! Built-in admission plugins (Kubernetes' admission controllers): a mutating chain, then a validating chain. Each is followed by the
+//! [`DynamicPlugin`] admission policies and webhooks. All plugins are asynchronous.
 //!
-//! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
+//! Per-kind validation runs between the two chains and lives in `podium-types`.
 
 mod address_pools;
 mod certificates;
@@ -85,7 +85,7 @@ impl Default for AdmissionChain {
 }
 
 impl AdmissionChain {
-    /// The stages of a cluster in which pods have to keep to this level where their namespace says nothing.
+    /// Builds the admission chains. `pods` is the Pod Security level for namespaces that set none.
     #[must_use]
     pub fn new(pods: pod_security::Level) -> Self {
         Self {
@@ -126,7 +126,7 @@ impl AdmissionChain {
     }
 }
 
-/// For tests of stages that do not ask it anything.
+/// A pipeline for tests of plugins that never call it.
 #[cfg(test)]
 fn idle_pipeline() -> Pipeline {
     use crate::host_traits::{SystemClock, SystemIds};

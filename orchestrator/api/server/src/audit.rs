@@ -1,4 +1,4 @@
-//! The audit log: who has asked the API for what, and what came of it. Policy and events are those of `audit.k8s.io/v1`.
+//! API audit logging, with the policy and events of `audit.k8s.io/v1`.
 //!
 //! ```text
 //!  a request ──► policy ──► Witness ── an event at each stage ──► a queue for each sink ──┬─► files on STATE
@@ -6,12 +6,15 @@
 //!    authorizer, admission ── notes                                                       └─► the machine's log
 //! ```
 //!
-//! The AuditLog `cluster` says all of it, and each server reads it from its own state. Without one a request costs one look-up.
+//! The AuditLog named `cluster` holds the configuration, and each server reads it from its local state. Without it, auditing costs one
+//! lookup per request.
 //!
-//! Invariants: no request waits for a sink; what a sink does not take in time is dropped, counted and said. No token that the API
-//! gives or is shown, and no machine's config, is in an event. Strangers make few events, so they cannot wash others out.
+//! Invariants:
+//! - Requests never wait for a sink. Events that a sink cannot accept in time are dropped, counted and reported.
+//! - Events never contain a machine config or a token that the API issues or receives.
+//! - Events of unauthenticated clients are rate-limited, so they cannot displace others.
 //!
-//! Deliberately elsewhere: what a path asks for (`request_info`), and following an answer to its end (`http::audited`).
+//! See `request_info` for request attributes and `http::audited` for response tracking.
 
 pub(crate) mod annotations;
 mod context;
@@ -43,37 +46,37 @@ use queue::{Queue, Sink};
 
 pub(crate) use context::{AuditContext, Origin};
 
-/// Of strangers' requests one in this time is written down: days of that fit the files that are kept by default.
+/// One unauthenticated request is audited per interval. At this rate the default log files hold several days.
 const STRANGER_INTERVAL: Duration = Duration::from_secs(1);
-/// So many may come at once: a client with an old token asks for all of discovery.
+/// Burst of audited unauthenticated requests. A client with an expired token still requests every discovery document.
 const STRANGER_BURST: u32 = 200;
 
-/// Writes down the requests of one server.
+/// The audit backend of one API server.
 pub(crate) struct Auditor {
     environment: Environment,
-    /// Where sinks are served: not on the strangers' thread.
+    /// Runtime for sink tasks, separate from the thread that serves unauthenticated clients.
     home: Handle,
     key: String,
     setup: DecodeCache<Option<Arc<AuditConfig>>>,
     folder: OnceLock<PathBuf>,
-    /// By [`Sink::place`].
+    /// Indexed by [`Sink::place`].
     queues: [Mutex<Queue>; 3],
-    /// How many of them are being emptied.
+    /// Number of queues being drained.
     busy: watch::Sender<usize>,
     closed: watch::Sender<bool>,
     strangers: Mutex<UnauthenticatedBudget>,
 }
 
-/// What an AuditLog says.
+/// A parsed AuditLog.
 struct AuditConfig {
     policy: Policy,
     sinks: Vec<Arc<Sink>>,
 }
 
-/// How much has been written of those who have proven nothing.
+/// Rate limiter for audit events of unauthenticated clients.
 #[derive(Default)]
 struct UnauthenticatedBudget {
-    /// Until when, by the monotonic clock, their allowance is spent.
+    /// Monotonic time until which the allowance is spent.
     spent_until: Duration,
     left_out: u64,
 }
@@ -93,13 +96,13 @@ impl Auditor {
         })
     }
 
-    /// Says where files go.
+    /// Sets the directory for audit log files.
     pub(crate) fn write_into(&self, folder: PathBuf) {
-        // A second word would be no other.
+        // Repeated calls pass the same directory.
         let _ = self.folder.set(folder);
     }
 
-    /// Begins to follow a request, if the policy wants that.
+    /// Starts auditing a request, if the policy selects it.
     pub(crate) fn witness(
         self: &Arc<Self>,
         origin: &Origin<'_>,
@@ -131,8 +134,7 @@ impl AuditConfig {
     fn read(record: &[u8]) -> Option<Self> {
         let object: Value = serde_json::from_slice(record).ok()?;
         let spec = &object["spec"];
-        let complain =
-            |error: &ViewError| tracing::error!(%error, "the audit policy cannot be read");
+        let complain = |error: &ViewError| tracing::error!(%error, "cannot parse the audit policy");
         let policy = from_value(&spec["policy"]).inspect_err(complain).ok()?;
         let file = spec.get("file").map(|file| {
             let number = |field| i64_at(file, &[field]).unwrap_or(1).unsigned_abs();
@@ -148,7 +150,7 @@ impl AuditConfig {
 }
 
 impl UnauthenticatedBudget {
-    /// If one more may be written down: how many were left out before it.
+    /// If the rate limit allows another event, returns how many were omitted before it.
     fn let_in(&mut self, now: Duration) -> Option<u64> {
         let spent_until = self.spent_until.max(now).saturating_add(STRANGER_INTERVAL);
         if spent_until > now.saturating_add(STRANGER_INTERVAL.saturating_mul(STRANGER_BURST)) {
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_requests_of_strangers_are_written_down_and_the_rest_is_counted() {
+    fn unauthenticated_events_are_rate_limited_and_omissions_counted() {
         let (mut strangers, begin) = (UnauthenticatedBudget::default(), Duration::from_secs(5000));
         let written = (0..1000).filter_map(|_| strangers.let_in(begin)).count();
         assert_eq!(written, 200);

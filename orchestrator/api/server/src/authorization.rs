@@ -16,25 +16,22 @@ use crate::authentication::User;
 pub use rules::ClusterAuthorizer;
 pub(crate) use rules::may_everything;
 
-/// What is asked.
+/// Authorization attributes of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes<'a> {
-    /// Who.
     pub user: &'a User,
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`.
     pub verb: &'a str,
-    /// On what.
     pub subject: Subject<'a>,
-    /// Of a collection: only objects whose fields are so (`spec.nodeName=n1`). Empty: all.
+    /// Field selector of a collection request (`spec.nodeName=n1`). Empty selects everything.
     pub fields: &'a str,
 }
 
-/// What a request is about.
+/// The target of a request.
 #[derive(Debug, Clone, Copy)]
 pub enum Subject<'a> {
-    /// Objects.
+    /// A resource request.
     Object {
-        /// Of this resource.
         resource: &'a Resource,
         /// `status`; empty for the objects themselves.
         subresource: &'a str,
@@ -43,65 +40,59 @@ pub enum Subject<'a> {
         /// Empty for collections.
         name: &'a str,
     },
-    /// A path that is not of a resource: `/version`.
+    /// A non-resource URL, such as `/version`.
     Path(&'a str),
 }
 
-/// The answer of an authorizer.
+/// An authorization decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// It may be done.
     Allow,
-    /// It may not; a sentence for the message, or empty.
+    /// Denied, with a reason that may be empty.
     Deny(String),
 }
 
-/// What somebody may do, as far as it can be told without a question; as `SelfSubjectRulesReview` says it.
+/// A user's enumerable permissions, in the format of `SelfSubjectRulesReview`.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rules {
-    /// On objects.
     pub resource_rules: Vec<ResourceRule>,
-    /// On other paths.
     pub non_resource_rules: Vec<PathRule>,
-    /// Whether there is more that they may do.
+    /// Whether the user has permissions that are not listed.
     pub incomplete: bool,
-    /// Why it is incomplete.
+    /// The reason why the list is incomplete.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub evaluation_error: String,
 }
 
-/// Verbs that somebody may use on resources. `*` is all.
+/// Allowed verbs on resources. `*` matches everything.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResourceRule {
-    /// `create`
     pub verbs: Vec<String>,
-    /// Of the resources.
     pub api_groups: Vec<String>,
-    /// By their plural names.
+    /// Plural resource names.
     pub resources: Vec<String>,
-    /// Only on these objects; none: on all.
+    /// Restricts the rule to these objects. Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resource_names: Vec<String>,
 }
 
-/// Verbs that somebody may use on paths. `*` is all.
+/// Allowed verbs on non-resource URLs. `*` matches everything.
 #[derive(Debug, Clone, Serialize)]
 pub struct PathRule {
-    /// `get`
     pub verbs: Vec<String>,
-    /// `/api/*`
+    /// URL patterns, such as `/api/*`.
     #[serde(rename = "nonResourceURLs")]
     pub paths: Vec<String>,
 }
 
-/// Decides who may do what.
+/// Authorizes requests.
 pub trait Authorizer: Send + Sync {
-    /// Decides one request. `state` is what this server knows now.
+    /// Authorizes one request against this server's current `state`.
     fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision>;
 
-    /// Lists what somebody may do in a namespace. Who cannot tell says so.
+    /// Lists a user's permissions in a namespace. The default implementation reports an incomplete list.
     fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
         let _ = (user, namespace, state);
         let evaluation_error = "the rules cannot be listed".to_owned();

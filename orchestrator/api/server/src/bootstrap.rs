@@ -1,7 +1,7 @@
-//! The objects that every cluster has before anybody asks: four namespaces, two priority classes, the default roles with their
-//! bindings, flow schemas with their levels, the range of Services' addresses, and the Service through which pods reach the API, with its
-//! endpoints in both forms. Made through the pipeline like everything else; what is there already stays, and roles get what this
-//! version adds to them.
+//! Bootstrap controller. Creates the default objects: four namespaces, two PriorityClasses, RBAC roles and bindings, FlowSchemas and
+//! priority levels, the ServiceCIDR, and the `kubernetes` Service with its Endpoints and EndpointSlice.
+//!
+//! All writes go through the pipeline. Existing objects are kept, and roles gain the rules that this release adds.
 
 use std::net::IpAddr;
 
@@ -20,15 +20,15 @@ use crate::status::Status;
 use crate::step_executor;
 
 const SERVICE: &str = "kubernetes";
-/// A binding to another role has to go before there is the right one; what somebody else changes meanwhile is looked at once more.
+/// RBAC reconcile passes: delete a binding with the wrong role, recreate it, and retry once after concurrent changes.
 const ROLE_ROUNDS: usize = 3;
 
-/// Makes what is missing, and makes the endpoints name exactly the given servers (its former ones are forgotten).
+/// Creates missing objects and sets the API endpoints to exactly `servers`. Idempotent.
 ///
-/// Call it when this member begins to lead, and when the addresses change. Doing it again changes nothing.
+/// Call this on becoming leader and when the addresses change.
 ///
 /// # Errors
-/// Of the store; then call it again.
+/// Returns store errors. The caller should retry.
 pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Result<(), Status> {
     let pipeline = &pipeline.unhindered();
     for name in namespace::ALL {
@@ -52,12 +52,15 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
         "spec": {"cidrs": [pipeline.config().service_cidr.to_string()]},
     });
     create(pipeline, &key, range).await?;
-    // The Service has the cluster's first family alone.
+    // The Service uses only the cluster's primary IP family.
     let servers: Vec<IpAddr> = servers.iter().copied().filter(IpAddr::is_ipv4).collect();
     match ensure_service(pipeline, &servers, port).await {
-        // Whoever may edit its namespace can stand in its way, and must not keep the cluster from being led by that.
+        // A user who can edit the namespace can block this write. That must not stop the leader from starting.
         Err(status) if matches!(status.code, 403 | 422) => {
-            tracing::error!("pods may not reach the API: {}", status.message);
+            tracing::error!(
+                "cannot reconcile the kubernetes Service, so pods may not reach the API: {}",
+                status.message
+            );
             Ok(())
         }
         done => done,
@@ -73,7 +76,7 @@ async fn ensure_service(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> R
     put(pipeline, &key, endpoints::of_servers(SERVICE, labels(), servers, port)).await
 }
 
-/// Makes the default roles and bindings, or completes them.
+/// Creates or completes the default roles and bindings.
 async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
     for _ in 0..ROLE_ROUNDS {
         let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
@@ -84,7 +87,7 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
         for made in step_executor::make_all(pipeline, &user(), steps).await {
             match made {
                 Ok(_) => {}
-                // Somebody else was faster.
+                // Lost a race with another writer.
                 Err(status)
                     if ["AlreadyExists", "Conflict", "NotFound"].contains(&status.reason) => {}
                 Err(status) => return Err(status),
@@ -94,7 +97,7 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
     Ok(())
 }
 
-/// Makes the flow schemas and priority levels that are missing. A cluster serves without them, so nothing here keeps it from being led.
+/// Creates missing FlowSchemas and priority levels. Failures do not block the leader, since the API works without them.
 async fn ensure_flows(pipeline: &Pipeline) {
     let state = pipeline.store().local();
     let missing =
@@ -103,7 +106,10 @@ async fn ensure_flows(pipeline: &Pipeline) {
         missing.map(|(key, object)| Step::Create { resource: key.resource, object }).collect();
     for made in step_executor::make_all(pipeline, &user(), steps).await {
         if let Some(status) = made.err().filter(|status| status.reason != "AlreadyExists") {
-            tracing::warn!("a flow schema or its level is missing: {}", status.message);
+            tracing::warn!(
+                "cannot create a default FlowSchema or priority level: {}",
+                status.message
+            );
         }
     }
 }
@@ -112,7 +118,7 @@ fn user() -> User {
     User::system("bootstrap")
 }
 
-/// Whether it was made now.
+/// Creates the object. Returns false if it already exists.
 async fn create(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<bool, Status> {
     let collection = Target { name: "", ..pipeline.target(key)? };
     match pipeline.create(&user(), &collection, object.into(), &WriteOptions::default()).await {
@@ -122,7 +128,7 @@ async fn create(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<b
     }
 }
 
-/// Makes it, or makes what is there like it.
+/// Creates or replaces the object.
 async fn put(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
     if !create(pipeline, key, object.clone()).await? {
         let target = pipeline.target(key)?;

@@ -1,11 +1,9 @@
-//! What comes with the image and is stored like anything that a user has made: definitions of custom kinds, and the classes of
-//! Ingresses and Gateways.
+//! Objects bundled with the image and stored like user objects: CRDs, the IngressClass and the GatewayClass.
 //!
-//! A definition is the image's until somebody else writes its spec. Until then an image with a higher [`NUMBER`] renews it, and none
-//! takes it back to a lower one; afterwards it is left alone. Its fields are nobody's who would object ([`IMAGE_MANAGER`]), so that the
-//! definitions of a project can be applied over it as that project says.
+//! The image manages a CRD until a user writes its spec. Until then, an image with a higher [`NUMBER`] upgrades it, and none downgrades it.
+//! Its field manager ([`IMAGE_MANAGER`]) never conflicts, so a project's upstream CRDs can be applied over it as documented.
 //!
-//! Schemas have no descriptions and no rules in CEL: kinds that nobody uses cost their text, and no process.
+//! The schemas omit descriptions and CEL rules, so unused kinds cost only their text and start no evaluator process.
 
 use podium_store::View;
 use podium_types::gateway::{CLASS, CONTROLLER, GATEWAY_CLASSES, GROUP};
@@ -25,12 +23,12 @@ const DEFINITIONS: &[&str] = &[
     include_str!("builtin_objects/snapshot.storage.k8s.io.json"),
 ];
 
-/// The annotation that says which edition of a definition this is.
+/// Annotation with the bundled CRD's edition number.
 const NUMBER: &str = "podium.dev/shipped";
-/// The annotation that says which generation it had when an image wrote it last.
+/// Annotation with the CRD's generation when an image last wrote it.
 const GENERATION: &str = "podium.dev/shipped-generation";
 
-/// Whether an object may need what is shipped before it can be made.
+/// Returns true if creating the object may require a bundled CRD.
 #[must_use]
 pub fn is_needed_by(object: &Value) -> bool {
     let group = object["apiVersion"].as_str().and_then(|it| it.split_once('/'));
@@ -38,10 +36,10 @@ pub fn is_needed_by(object: &Value) -> bool {
     end_of_name.is_some_and(|end| DEFINITIONS.iter().any(|file| file.contains(&end)))
 }
 
-/// Makes what is missing and renews what is older. Doing it again changes nothing.
+/// Creates missing objects and upgrades outdated ones. Idempotent.
 ///
 /// # Errors
-/// The first of what could not be written; all the rest was tried.
+/// Returns the first write error, after attempting all writes.
 pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     let pipeline = &pipeline.unhindered();
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
@@ -64,7 +62,7 @@ pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     outcome
 }
 
-/// What is to be written of a shipped definition, if anything.
+/// Returns the CRD to write, if a write is needed.
 fn due(mut shipped: Value, present: Option<Value>) -> Option<Value> {
     let number = |of: &Value, name| object::annotation(of, name)?.parse::<i64>().ok();
     let Some(mut present) = present else {
@@ -110,7 +108,7 @@ fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     ]
 }
 
-/// Makes an object, or replaces the one whose version it has.
+/// Creates the object, or updates it if it has a resourceVersion.
 async fn write(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
     let (user, target) = (User::system("bootstrap"), pipeline.target(key)?);
     let options = WriteOptions { manager: IMAGE_MANAGER.to_owned(), ..WriteOptions::default() };
@@ -140,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_image_renews_a_definition_that_nobody_else_has_written() {
+    fn newer_image_upgrades_unmodified_crds() {
         let first = stored(due(edition("1"), None), 1);
         assert_eq!(due(edition("1"), first.clone()), None);
         let second = stored(due(edition("2"), first), 2);
@@ -152,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn no_shipped_definition_has_an_expression() {
+    fn bundled_crds_have_no_cel_rules() {
         assert!(DEFINITIONS.iter().all(|file| !file.contains("x-kubernetes-validations")));
         assert!(is_needed_by(&json!({"apiVersion": "gateway.networking.k8s.io/v1"})));
         assert!(!is_needed_by(&json!({"apiVersion": "apps/v1"})));

@@ -1,6 +1,6 @@
-//! The API as the parts of this node use it: they read and write objects as the node's user, wherever the API is.
+//! API client interface for node components (join, status, events, registration), which act as the node's user.
 //!
-//! On a voter that is the pipeline of this process ([`LocalClient`]). The parts (enrolment, status, events, registration) do not know.
+//! The interface hides where the API server runs. On a voter it calls the in-process pipeline ([`LocalClient`]).
 
 mod join;
 
@@ -17,31 +17,31 @@ use crate::step_executor;
 
 pub use join::{EnrolmentError, JoinRequest};
 
-/// Shared by the parts.
+/// A client shared by the node's components.
 pub type SharedClient = Arc<dyn Client>;
 
-/// See the module.
 pub trait Client: Send + Sync {
-    /// The object as it is now, with its `metadata.resourceVersion`; `None` if there is none.
+    /// Returns the current object with its `metadata.resourceVersion`, or `None` if it does not exist.
     fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>>;
 
-    /// Makes one call and returns the revision by which it is done.
+    /// Executes one step and returns the revision at which it took effect.
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>>;
 
-    /// The answer to a TokenRequest for this ServiceAccount.
+    /// Submits a TokenRequest for this ServiceAccount and returns the response.
     fn token<'a>(
         &'a self,
         account: &'a ObjectKey,
         request: Value,
     ) -> BoxFuture<'a, Result<Value, ApiError>>;
 
-    /// What a voter finds of [`crate::node_watch::lenders`] for this node. None if no voter says; and on a voter, which has looked itself.
+    /// Asks a voter for peers that have the image ([`crate::node_watch::lenders`]). Empty if no voter responds, and on a voter, which looks
+    /// them up locally.
     fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 }
 
-/// Why the API did not do it: the part of a [`Status`] that a program or a log needs.
+/// An API error: the parts of a [`Status`] that callers and logs need.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -49,18 +49,18 @@ pub struct ApiError {
     pub code: u16,
     /// `NotFound`, `Conflict`, ….
     pub reason: String,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
 }
 
 impl ApiError {
-    /// Whether this is the reason.
+    /// Returns true if the error has this reason.
     #[must_use]
     pub fn is(&self, reason: &str) -> bool {
         self.reason == reason
     }
 
-    /// Whether it may go better later, without anything else being done.
+    /// Returns true if the error is transient.
     #[must_use]
     pub fn may_pass(&self) -> bool {
         self.code >= 500 || self.code == 429
@@ -80,7 +80,7 @@ pub struct LocalClient {
 }
 
 impl LocalClient {
-    /// For the parts of the node of this name.
+    /// Creates a client for the components of the named node.
     #[must_use]
     pub fn new(pipeline: Pipeline, node: &str) -> Self {
         Self { pipeline, user: User::system(&format!("node:{node}")) }

@@ -1,8 +1,8 @@
-//! Custom objects from one version into another.
+//! Version conversion of custom resources, including conversion webhooks.
 //!
-//! A request is decided in the version that it names. What the store has may be of any version that was ever the stored one, and
-//! older than the schema; it is brought up to date on its way out, and into the stored version on its way in. Versions differ by their
-//! `apiVersion` alone, or as a webhook says (`ConversionReview` of `apiextensions.k8s.io`).
+//! A request is processed in the version that it names. Stored objects may be in any past storage version and predate the schema. They are
+//! updated on read and converted to the storage version on write. Conversion either changes only `apiVersion` or calls a webhook
+//! (`ConversionReview` of `apiextensions.k8s.io`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use crate::registry::RegisteredCrd;
 use crate::status::Status;
 use crate::webhook_client::{CallLimits, WebhookClient, WebhookTarget};
 
-/// As long as Kubernetes waits.
+/// Conversion webhook timeout, as in Kubernetes.
 const TIME: Duration = Duration::from_secs(30);
-/// What is read at a time, and sent to a webhook in one review; the object that goes beyond it is still part of it.
+/// Batch size for one ConversionReview. The object that crosses the limit is included.
 const BATCH_BYTES: usize = 1 << 20;
-/// An answer may be four times what was asked, and this much more.
+/// A response may be four times the request's size plus this allowance.
 const ANSWER_SLACK_BYTES: usize = 1 << 20;
 
-/// Brings the objects of one kind into one version. Cheap to clone.
+/// Converts a CRD's objects to one version. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Converter {
     pub(crate) kind: Arc<RegisteredCrd>,
@@ -33,8 +33,7 @@ pub(crate) struct Converter {
     pub(crate) callbacks: Arc<dyn WebhookClient>,
 }
 
-/// Whether a record holds its object just as a resource serves it. All that was written since the definition last changed has gone
-/// through the schema that there is now.
+/// Returns true if a record can be served unchanged. Records written since the last CRD change already match the current schema.
 pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
     resource.definition.custom.as_ref().is_none_or(|version| {
         let said = record.value.strip_prefix(br#"{"apiVersion":""#);
@@ -44,7 +43,7 @@ pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
 }
 
 impl Converter {
-    /// Puts in the place of each record one that holds its object as it is served.
+    /// Replaces each record with its served form.
     pub(crate) async fn records(&self, records: &mut [Arc<Record>]) -> Result<(), Status> {
         let old = records.iter_mut().filter(|record| !is_current(&self.into, record));
         let mut old = old.collect::<Vec<_>>().into_iter();
@@ -64,7 +63,7 @@ impl Converter {
             for (record, mut object) in batch.into_iter().zip(objects) {
                 object::set_resource_version(&mut object, None);
                 let value = Bytes::from(canonical::encode(&object));
-                // Most changes of a definition change no object, and the store's bytes take no more memory.
+                // Most CRD changes leave objects unchanged, and reusing the stored bytes saves memory.
                 if value != record.value {
                     *record = Arc::new(Record { value, ..Record::clone(record) });
                 }
@@ -72,7 +71,7 @@ impl Converter {
         }
     }
 
-    /// The object in the version in which it was stored, as that is now.
+    /// Parses a record with the current schema of its stored version.
     fn read(&self, record: &Record) -> Value {
         let mut object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if let Some(version) = self.kind.version(api_version(&object)) {
@@ -82,7 +81,7 @@ impl Converter {
         object
     }
 
-    /// Converts those that are of another version.
+    /// Converts the objects that are not in the target version.
     pub(crate) async fn objects(&self, objects: &mut [Value]) -> Result<(), Status> {
         let wanted = self.into.kind.api_version();
         let mut others: Vec<&mut Value> =
@@ -111,7 +110,7 @@ impl Converter {
         let wanted = self.into.kind.api_version();
         let known = object::list_at(webhook, &["conversionReviewVersions"]).iter();
         let version = known.filter_map(Value::as_str).find(|it| matches!(*it, "v1" | "v1beta1"));
-        let version = version.ok_or("it speaks no version of ConversionReview that we do")?;
+        let version = version.ok_or("the webhook supports no known ConversionReview version")?;
         let text = json!(objects).to_string();
         let digest: [u8; 32] =
             Sha256::new_with_prefix(wanted).chain_update(&text).finalize().into();
@@ -140,7 +139,7 @@ impl Converter {
     }
 }
 
-/// Drops what a version does not know, and sets its defaults.
+/// Prunes unknown fields and applies the version's defaults.
 pub(crate) fn fit(version: &Resource, object: &mut Value) {
     crd::prune(&version.definition, object);
     version.rules().set_defaults(object);
@@ -150,7 +149,7 @@ pub(crate) fn api_version(object: &Value) -> &str {
     object::str_at(object, &["apiVersion"]).unwrap_or_default()
 }
 
-/// The objects of a webhook's answer.
+/// Extracts the converted objects from a webhook response.
 fn converted(answer: &[u8], uid: &str) -> Result<Vec<Value>, String> {
     let mut review: Value = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
     let text = |path: &[&str]| object::str_at(&review, path).unwrap_or_default();
@@ -170,7 +169,7 @@ fn converted(answer: &[u8], uid: &str) -> Result<Vec<Value>, String> {
     }
 }
 
-/// Makes an object what a webhook has made of it. Of its metadata only labels and annotations are the webhook's to say.
+/// Replaces an object with the webhook's result. Of the metadata, only labels and annotations may change.
 fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), String> {
     if api_version(&converted) != wanted {
         return Err(format!(
@@ -199,7 +198,7 @@ fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), St
     Ok(())
 }
 
-/// Who owns a field owns the one of the same path in another version.
+/// Carries field ownership over to the same paths in another version.
 fn relabel(mut owners: Value, api_version: &str) -> Value {
     let entries = owners.as_array_mut().into_iter().flatten();
     entries.filter_map(|entry| entry.get_mut("apiVersion")).for_each(|it| *it = api_version.into());

@@ -1,16 +1,15 @@
-//! What was read of records, for as long as they are the same.
+//! Memoization cache for parsed store records.
 //!
-//! Pure as far as anybody can see: what is remembered is what would be read again.
+//! Observably pure: a cached value always equals the result of parsing again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use podium_store::Record;
 
-/// More places than this are in use at once in no cluster that the store holds. Should there be more, all are read anew.
+/// Maximum cache keys, more than any cluster that fits in the store uses. Exceeding it clears the cache.
 const PLACES_MAX: usize = 4096;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct DecodeCache<Text>(Mutex<BTreeMap<String, CacheEntry<Text>>>);
 
@@ -33,7 +32,7 @@ impl<Text> Default for DecodeCache<Text> {
 }
 
 impl<Text> DecodeCache<Text> {
-    /// What stands in the records of a place: as it was read the last time, if they are the same.
+    /// Returns the parsed value for a cache key, parsing again only if its records changed.
     pub(crate) fn recall<'a, Records: Iterator<Item = &'a Arc<Record>>>(
         &self,
         place: &str,
@@ -42,7 +41,7 @@ impl<Text> DecodeCache<Text> {
     ) -> Arc<Text> {
         let places = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = places().get(place).cloned();
-        // A record is never changed, only replaced.
+        // Records are immutable, so pointer equality is enough.
         let is_same = |known: &CacheEntry<Text>| {
             records().map(Arc::as_ptr).eq(known.records.iter().map(Arc::as_ptr))
         };
@@ -85,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_read_again_only_when_it_was_replaced() {
+    fn record_is_reparsed_only_after_replacement() {
         let (memory, read) = (DecodeCache::default(), Cell::new(0));
         let look = |records: &[Arc<Record>]| {
             let text = memory.recall(

@@ -1,4 +1,4 @@
-//! Time, randomness, who was heard and whether anybody leads, as the pipeline gets them. The simulator has its own of the first two.
+//! Injected dependencies of the pipeline: clock, randomness, node heartbeats and leader status. The simulator replaces the first two.
 
 use std::time::{Instant, SystemTime};
 
@@ -6,36 +6,35 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use podium_types::Now;
 
-/// A source of both clocks.
+/// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
-    /// One reading.
     fn now(&self) -> Now;
 }
 
-/// A source of numbers that nobody can guess and that never repeat: uids, name suffixes, transaction ids.
+/// A source of unpredictable, unique numbers for UIDs, name suffixes and transaction IDs.
 pub trait IdSource: Send + Sync {
     /// 128 random bits.
     fn random(&self) -> u128;
 }
 
-/// When nodes were heard. It is in no log, so every server knows its own.
+/// Node heartbeat times. They are not replicated, so each server has its own.
 pub trait HeartbeatSource: Send + Sync {
-    /// When this server heard the node of this name last, if it has since it began.
+    /// Returns the node's last heartbeat since this server started.
     fn last(&self, node: &str) -> Option<Timestamp>;
 }
 
-/// Whether anybody leads the store. Whoever hears the other machines knows that long before a request has waited in vain.
+/// Leader loss detection. Peer heartbeats reveal it long before a request would time out.
 pub trait LeaderMonitor: Send + Sync {
-    /// Done when a request has waited long enough for somebody who does not lead any more.
+    /// Completes when a request should stop waiting because there is no leader.
     fn silent(&self) -> BoxFuture<'_, Leaderless>;
 }
 
-/// That nobody leads the store.
+/// A period without a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaderless {
-    /// Since when, about.
+    /// Approximate start time.
     pub since: Timestamp,
-    /// For people: who is missing.
+    /// Human-readable description of the missing voters.
     pub why: String,
 }
 
@@ -95,7 +94,7 @@ pub(crate) fn suffix(random: u128) -> String {
         .collect()
 }
 
-/// Comes back at once, by way of the executor, whichever that is.
+/// Yields once, on any executor.
 pub async fn let_others_run() {
     let mut has_left = false;
     let leave = |context: &mut std::task::Context<'_>| {
@@ -108,7 +107,7 @@ pub async fn let_others_run() {
     std::future::poll_fn(leave).await;
 }
 
-/// For who decides on hundreds of objects in a row and has done so many: lets others run every few milliseconds.
+/// Yields every few milliseconds in a long loop. `done` is the number of objects processed.
 pub(crate) async fn take_turns(done: usize) {
     const TURN: usize = 64;
     if done > 0 && done.is_multiple_of(TURN) {

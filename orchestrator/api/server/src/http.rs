@@ -1,17 +1,19 @@
-//! The server: from HTTP requests to verbs, and from objects to what clients asked to see.
+//! HTTP layer of the API server (kube-apiserver's handler chain). Maps requests to verbs and encodes responses.
 //!
 //! ```text
-//!   listen ── TLS, guest ► Server::handle ── route ──┬─► resource ── may they? ── body ──► Pipeline
+//!   listen ── TLS, authn ► Server::handle ── route ──┬─► resource ── authorize ── body ──► Pipeline
 //!                                                    ├─► discovery, openapi, health, /metrics
 //!                                                    ├─► logs, exec, port-forward, proxy ──► PodStreams
-//!                                                    ├─► a group of an APIService ──► aggregation ──► its server
-//!                                                    ├─► a person's certificate ──► Certifier
-//!                                                    └─► a machine's log, report, image; metrics ──► MachineStreams
+//!                                                    ├─► APIService group ──► aggregation ──► its server
+//!                                                    ├─► user certificate ──► Certifier
+//!                                                    └─► machine log, report, image; metrics ──► MachineStreams
 //! ```
 //!
-//! Lists and watches are streamed: an answer is never in memory as a whole, and a slow client holds up nobody. What clients may
-//! make the server hold is bounded for each class of them ([`Limits`]), and no body is read of somebody who may not send it.
-//! Between route and answer, requests take `turns`. What each has `asked` for is read once; it is `audited` and `metered` from outside. Before all of it stands `browser`, with the web page.
+//! Lists and watches are streamed, so a response is never fully buffered and a slow client blocks no others. Resource use is bounded per
+//! client class ([`Limits`]), and the body of an unauthorized request is not read.
+//!
+//! Flow control (`turns`) runs after routing. Request attributes are parsed once, and `audited` and `metered` wrap the handler. `browser`,
+//! which serves the dashboard, runs first.
 
 mod aggregation;
 mod audit_filter;
@@ -78,13 +80,13 @@ pub use non_resource::recovery::Recovery;
 pub use non_resource::rotation::{Rotation, RotationRequest};
 pub use response::Reply;
 
-/// Everything that answers requests. Shared by all connections.
+/// Request handler state, shared by all connections.
 pub struct Server {
     pipeline: Pipeline,
     providers: Arc<OidcProviders>,
     auditor: Arc<Auditor>,
     streams: Arc<dyn PodStreams>,
-    /// A path that the surroundings answer, to anybody.
+    /// An unauthenticated endpoint supplied by the embedding program.
     open_path: Option<OpenPath>,
     recovery: OnceLock<Arc<dyn Recovery>>,
     rotation: OnceLock<Arc<dyn Rotation>>,
@@ -96,20 +98,20 @@ pub struct Server {
     meter: Arc<RequestMetrics>,
     clients: Clients,
     turns: FlowController,
-    /// Turns true when streams are to end.
+    /// Set to true to close all streams.
     closing: watch::Sender<bool>,
 }
 
-/// What a value of a query parameter is answered with.
+/// Handler that maps a query parameter value to a response.
 pub type QueryHandler = dyn Fn(&str) -> Option<serde_json::Value> + Send + Sync;
 
-/// A path that is none of the API's and that everybody may GET: what proves this server to a client that cannot trust it yet.
+/// An unauthenticated GET endpoint outside the API. It proves this server's identity to a client that does not trust it yet.
 pub struct OpenPath {
     /// `/podium/v1/authority`.
     pub path: &'static str,
-    /// The query parameter that it takes.
+    /// The name of the query parameter.
     pub parameter: &'static str,
-    /// The answer to the parameter's value; `None` if the value makes no sense.
+    /// The handler. Returns `None` for an invalid value.
     pub answer: Box<QueryHandler>,
 }
 
@@ -121,21 +123,20 @@ struct RequestContext<'a> {
     query: Query,
     asked: &'a RequestInfo,
     headers: &'a HeaderMap,
-    /// Where its body goes.
+    /// Memory budget for the request body.
     memory: &'a MemoryPermit,
-    /// What was served when it came.
+    /// The resources served when the request arrived.
     resources: &'a Resources,
 }
 
 impl Server {
-    /// A server of a pipeline, and of the containers that `streams` reaches. What it does beside requests is done by the runtime in which it
-    /// is made.
+    /// Creates a server for a pipeline, using `streams` to reach containers. Background tasks run on the calling runtime.
     #[must_use]
     pub fn new(pipeline: Pipeline, streams: Arc<dyn PodStreams>) -> Arc<Self> {
         Self::with_limits(pipeline, streams, None, Limits::default())
     }
 
-    /// The same, with a path of the surroundings'.
+    /// Creates a server with an additional unauthenticated endpoint.
     #[must_use]
     pub fn with_open_path(
         pipeline: Pipeline,
@@ -145,7 +146,7 @@ impl Server {
         Self::with_limits(pipeline, streams, open_path, Limits::default())
     }
 
-    /// The same for clients that may take more, or less.
+    /// Creates a server with custom client limits.
     #[must_use]
     pub fn with_limits(
         pipeline: Pipeline,
@@ -178,78 +179,78 @@ impl Server {
         })
     }
 
-    /// Lets administrators do from now on what is left when nobody leads. Said once.
+    /// Enables the admin endpoints for recovery without a leader. Call once.
     pub fn recover_by(&self, recovery: Arc<dyn Recovery>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.recovery.set(recovery);
     }
 
-    /// Lets the cluster's keys be replaced from now on. Said once.
+    /// Enables key rotation. Call once.
     pub fn rotate_by(&self, rotation: Arc<dyn Rotation>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.rotation.set(rotation);
     }
 
-    /// Lets administrators take backups and restore them from now on. Said once.
+    /// Enables backup and restore for administrators. Call once.
     pub fn back_up_by(&self, backups: Arc<dyn Backups>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.backups.set(backups);
     }
 
-    /// Answers questions about the machines themselves from now on. Said once.
+    /// Enables the machine endpoints. Call once.
     pub fn ask_machines_by(&self, machines: Arc<dyn MachineStreams>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.machines.set(machines);
     }
 
-    /// Has the files of the audit log in this folder. Said once.
+    /// Sets the audit log directory. Call once.
     pub fn audit_into(&self, folder: PathBuf) {
         self.auditor.write_into(folder);
     }
 
-    /// Gives people certificates from now on. Said once.
+    /// Enables issuing user certificates. Call once.
     pub fn certify_by(&self, certifier: Arc<dyn ClientCertSigner>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.certifier.set(certifier);
     }
 
-    /// Passes requests on to the servers of APIServices from now on. Said once.
+    /// Enables proxying to aggregated API servers. Call once.
     pub fn aggregate_by(&self, aggregator: Arc<Aggregator>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = self.aggregator.set(aggregator);
     }
 
-    /// Has more to say at `/metrics` from now on, and leaves the spans of requests there while they are wanted. Said once.
+    /// Adds metrics to `/metrics`, and records request spans in `spans` while tracing is on. Call once.
     pub fn observe_by(&self, more: Arc<dyn ExtraMetrics>, spans: Arc<Spans>) {
-        // A second word would be no other.
+        // Repeated calls are ignored.
         let _ = (self.more_metrics.set(more), self.meter.spans.set(spans));
     }
 
-    /// The memory that requests of strangers have taken, all together.
+    /// Returns the total memory held by unauthenticated requests.
     #[must_use]
     pub fn strangers_memory_bytes(&self) -> usize {
         self.clients.strangers_memory_bytes()
     }
 
-    /// How many requests wait for their turn.
+    /// Returns the number of requests queued in flow control.
     #[must_use]
     pub fn requests_waiting(&self) -> usize {
         self.turns.waiting()
     }
 
-    /// Ends all watches and logs that go on. New ones end at once.
+    /// Closes all watches and log streams. New ones close immediately.
     pub fn close_streams(&self) {
         self.closing.send_replace(true);
     }
 
-    /// What a request asks for.
+    /// Parses the request's attributes.
     fn asked<Content>(&self, request: &Request<Content>) -> RequestInfo {
         let server = self.aggregator.get().and_then(|it| it.server_of(request.uri().path()));
         let reader = if server.is_some() { ServedBy::Another } else { ServedBy::This };
         RequestInfo::of(request.method(), request.uri(), reader)
     }
 
-    /// Answers one request of a user. Never fails: what goes wrong is an answer too.
+    /// Handles one request. Errors become responses.
     async fn handle(
         &self,
         request: Request<Incoming>,
@@ -288,7 +289,7 @@ impl Server {
         turn.end(reply)
     }
 
-    /// Answers a request whose turn it is.
+    /// Handles a request that flow control has admitted.
     async fn answer(
         &self,
         context: &RequestContext<'_>,
@@ -348,7 +349,7 @@ impl Server {
         reply
     }
 
-    /// What a path is about. A kind that is not known here may have been defined a moment ago, by way of another server.
+    /// Routes a path. An unknown resource may belong to a CRD just created through another server.
     async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
         let by_now = || {
             let resources = self.pipeline.resources();
@@ -360,7 +361,7 @@ impl Server {
             (_, Route::Nowhere | Route::NoResource)
                 if path.starts_with("/apis/") && !user.is_anonymous() && !is_of_another() =>
             {
-                // Without an answer, what is known has to do.
+                // If the read fails, fall back to the local state.
                 let _ = self.pipeline.view_or_last().await;
                 by_now()
             }
@@ -368,7 +369,7 @@ impl Server {
         }
     }
 
-    /// What is not a resource.
+    /// Handles a non-resource URL.
     async fn handle_path(
         &self,
         context: &RequestContext<'_>,

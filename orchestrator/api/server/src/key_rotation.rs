@@ -1,42 +1,41 @@
-//! Keys that are replaced while they are in use: those of an authority, and those that sign tokens. Pure.
+//! Key rotation state machine for CAs and token-signing keys. No I/O.
 //!
 //! ```text
-//!   Announced ── everybody knows it ──► Signs ── another signs ──► Retired ── its overlap is over ──► gone
-//!   trusted                             trusted                    trusted
+//!   Announced ── distributed ──► Signs ── next key signs ──► Retired ── overlap expires ──► removed
+//!   trusted                      trusted                     trusted
 //! ```
 //!
-//! The stage of each key is on record beside it, so whoever leads next goes on from there. Nothing is signed by a key that somebody
-//! does not know yet, and nothing ends before its time; unless a key was stolen, and one is put in the place of all ([`RotationRing::alone`]).
-//! Times are seconds since 1970.
+//! Each key's stage is stored with it, so a new leader resumes the rotation. A key signs only after all verifiers know it, and nothing
+//! expires early. The exception is a compromise, where one key replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
 
 use serde::{Deserialize, Serialize};
 
-/// Every client is told all of them. Tokens need six when nobody asks for more.
+/// Maximum keys in a ring, since clients receive all of them. Automatic token key rotation needs six.
 const KEYS_MAX: usize = 16;
-/// Whoever checks tokens by itself keeps the keys for a while. It has so long to learn of one that nobody has asked for.
+/// Notice period for automatic rotation, because external verifiers cache the keys.
 const NOTICE_SECONDS: i64 = 24 * 3600;
 
-/// How far a key has come.
+/// A key's rotation phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum KeyPhase {
-    /// It is trusted, and signs nothing yet.
+    /// Trusted, but not signing yet.
     Announced {
-        /// Since when.
+        /// Announcement time.
         since: i64,
-        /// For so many seconds at least.
+        /// Minimum seconds before promotion.
         notice: i64,
-        /// For how many seconds the key before it is trusted when this one signs.
+        /// Seconds for which the previous key stays trusted after promotion.
         overlap: i64,
     },
-    /// It signs.
+    /// The active signing key.
     Signs {
-        /// Since when; the first key of a cluster does not know.
+        /// Promotion time. Unknown for a cluster's first key.
         since: Option<i64>,
     },
-    /// It signs no more, and is trusted.
+    /// Still trusted, but no longer signing.
     Retired {
-        /// Until when.
+        /// Expiry time.
         until: i64,
     },
 }
@@ -47,21 +46,19 @@ impl Default for KeyPhase {
     }
 }
 
-/// A key as it is kept: JSON, whose fields may grow.
+/// Stored form of a key: JSON that may gain fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry<Key> {
-    /// The key.
     #[serde(flatten)]
     pub key: Key,
-    /// How far it has come.
     #[serde(default)]
     pub stage: KeyPhase,
 }
 
-/// All keys of one purpose that count.
+/// All trusted keys for one purpose.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationRing<Key> {
-    /// The one that signs. In a record it stands where a version that knows no others looks for it.
+    /// The signing key. Flattened, so that releases without rotation can still read it.
     #[serde(flatten)]
     pub signer: Entry<Key>,
     /// The newest first.
@@ -69,57 +66,59 @@ pub struct RotationRing<Key> {
     pub others: Vec<Entry<Key>>,
 }
 
-/// What a decision rests on, beside the ring.
+/// Inputs of rotation planning, besides the ring.
 #[derive(Debug, Clone, Copy)]
 pub struct RotationInputs {
-    /// The time, by a clock that may be wrong.
+    /// Wall-clock time, which may be wrong.
     pub now: i64,
-    /// Whether everybody has had the time to learn of the ring as it is, by a clock that nobody sets.
+    /// Whether the current ring has had time to propagate, by the monotonic clock.
     pub has_spread: bool,
-    /// After so many seconds a key is replaced unasked; `None`: never.
+    /// Automatic rotation period in seconds. `None` disables it.
     pub period: Option<i64>,
 }
 
-/// What is to be done next.
+/// The next rotation step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationStep {
-    /// The signer's time begins to count.
+    /// Record the signing key's start time.
     Date,
-    /// A new key is announced.
+    /// Announce a new key.
     Announce,
-    /// The one that is announced signs.
+    /// Make the announced key the signer.
     Promote,
-    /// Those whose time is over go.
+    /// Remove expired keys.
     Drop,
 }
 
-/// Why no key is announced.
+/// The ring has too many keys to announce another.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{KEYS_MAX} keys are trusted already: wait until one ends, or drop them all by --now")]
+#[error(
+    "{KEYS_MAX} keys are trusted already: wait until one expires, or replace them all with --now"
+)]
 pub struct RingFull;
 
 impl<Key> RotationRing<Key> {
-    /// One key, and no other.
+    /// Creates a ring with a single key.
     pub fn alone(key: Key, since: Option<i64>) -> Self {
         Self { signer: Entry { key, stage: KeyPhase::Signs { since } }, others: Vec::new() }
     }
 
-    /// All keys; the first signs.
+    /// Returns all keys, signer first.
     pub fn entries(&self) -> impl Iterator<Item = &Entry<Key>> {
         std::iter::once(&self.signer).chain(&self.others)
     }
 
-    /// Whether a key waits to sign.
+    /// Returns true if a key awaits promotion.
     pub fn is_turning(&self) -> bool {
         self.announced().is_some()
     }
 
-    /// What is to be done now, if anything.
+    /// Returns the step that is due, if any.
     pub fn plan(
         &self,
         RotationInputs { now, has_spread, period }: RotationInputs,
     ) -> Option<RotationStep> {
-        // A time in the future was told by a wrong clock, and is not waited for.
+        // A future timestamp comes from a wrong clock; do not wait for it.
         let has_passed = |since: i64, span: i64| now.abs_diff(since) >= span.unsigned_abs();
         if let Some((_, since, notice, _)) = self.announced() {
             return (has_spread && has_passed(since, notice)).then_some(RotationStep::Promote);
@@ -140,10 +139,8 @@ impl<Key> RotationRing<Key> {
         }
     }
 
-    /// Takes a turn. `make` gives a key to follow the signer, which is then trusted for `overlap` seconds more.
-    ///
-    /// # Errors
-    /// Those of `make`.
+    /// Performs a step. `make` generates the signer's successor, and its errors are returned. The old signer stays trusted for `overlap`
+    /// seconds.
     pub fn take<Error>(
         &mut self,
         turn: RotationStep,
@@ -162,10 +159,10 @@ impl<Key> RotationRing<Key> {
         Ok(())
     }
 
-    /// Somebody wants another key, which signs as soon as it is known. If one is announced already, that is it.
+    /// Starts a manual rotation. The key signs as soon as it has propagated. An already announced key is used instead, if there is one.
     ///
     /// # Errors
-    /// There are too many.
+    /// Fails if the ring is full.
     pub fn announce(&mut self, key: Key, now: i64, overlap: i64) -> Result<(), RingFull> {
         let stage = KeyPhase::Announced { since: now, notice: 0, overlap };
         match self.announced() {
@@ -180,12 +177,12 @@ impl<Key> RotationRing<Key> {
         let Some((place, since, _, overlap)) = self.announced() else { return };
         std::mem::swap(&mut self.signer, &mut self.others[place]);
         self.signer.stage = KeyPhase::Signs { since: Some(now) };
-        // A leader whose clock is behind shortens nothing.
+        // A leader with a slow clock must not shorten the overlap.
         self.others[place].stage =
             KeyPhase::Retired { until: now.max(since).saturating_add(overlap) };
     }
 
-    /// Its place, and the fields of its stage.
+    /// Returns the announced key's index and stage fields.
     fn announced(&self) -> Option<(usize, i64, i64, i64)> {
         self.others.iter().enumerate().find_map(|(place, it)| match it.stage {
             KeyPhase::Announced { since, notice, overlap } => Some((place, since, notice, overlap)),
@@ -213,7 +210,7 @@ mod tests {
     const DAY: i64 = 24 * 3600;
     const YEAR: i64 = 365 * DAY;
 
-    /// Takes turns until there is none; as on a machine, nothing has spread of what was written just now.
+    /// Performs all due steps. As in production, a fresh change has not propagated.
     fn settle(ring: &mut RotationRing<u32>, mut sight: RotationInputs) {
         while let Some(turn) = ring.plan(sight) {
             let Ok(()) = ring.take(turn, (sight.now, YEAR), |it| Ok::<_, Infallible>(it + 1));
@@ -226,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_known_before_it_signs_and_trusted_for_its_overlap() {
+    fn key_propagates_before_signing_and_is_trusted_for_its_overlap() {
         let mut ring = RotationRing::alone(0, None);
         let mut at = |now, has_spread, asked: Option<u32>| {
             asked.into_iter().for_each(|key| ring.announce(key, now, DAY).expect("room"));
@@ -244,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn in_years_of_any_steps_nothing_ends_before_its_time_and_keys_stay_few() {
+    fn years_of_rotation_expire_nothing_early_and_keep_few_keys() {
         for step in [DAY / 4, 7 * DAY, 100 * DAY, 2 * YEAR] {
             let (mut ring, mut signed) = (RotationRing::alone(0, None), Vec::new());
             for now in (0..20 * YEAR).step_by(step as usize) {
@@ -262,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_orders_nor_a_clock_that_jumps_make_keys_without_end() {
+    fn manual_rotations_and_clock_jumps_keep_the_ring_bounded() {
         let mut ring = RotationRing::alone(0, None);
         for now in [0, YEAR / 2].into_iter().cycle().take(200) {
             settle(&mut ring, RotationInputs { now, has_spread: true, period: Some(DAY) });

@@ -1,4 +1,4 @@
-//! Waiting for a change of a few keys of the store.
+//! Helper that waits for changes under store key prefixes.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use futures::FutureExt as _;
 use futures::future::select_all;
 use podium_store::{Revision, StoreHandle, WatchError};
 
-/// After a watch that has failed: the store mends no faster.
+/// Delay after a failed watch. The store does not recover any faster.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Done when something under one of the prefixes has changed after a revision, or may have. Who waits here holds no view: it would
-/// keep all that is deleted meanwhile.
+/// Completes when a key under one of the prefixes has or may have changed after `since`. Callers must not hold a view while waiting,
+/// because it pins deleted data.
 ///
 /// # Panics
-/// Without any prefix.
+/// Panics if `prefixes` is empty.
 pub async fn of(store: &dyn StoreHandle, prefixes: &[&str], since: Revision) {
     select_all(prefixes.iter().map(|prefix| under(store, prefix, since).boxed())).await;
 }

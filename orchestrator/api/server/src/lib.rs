@@ -1,4 +1,4 @@
-//! The Kubernetes API: resources, verbs, patches, admission, authorization, HTTP, streaming.
+//! The Kubernetes API server (the counterpart of kube-apiserver): resources, verbs, patches, admission, authorization, HTTP and streaming.
 //!
 //! ```text
 //!  kubectl ── TLS ──► http ── verbs ──► pipeline ── transactions ──► store
@@ -8,10 +8,9 @@
 //!                 streams::PodStreams, machines::MachineStreams (the node)
 //! ```
 //!
-//! A resource is an entry of the [`registry`]; no kind has a handler of its own. [`pipeline`] carries out the verbs on a
-//! [`podium_store::StoreHandle`], with time and randomness handed in, so the simulator runs the same code. [`http`] is
-//! what only a server needs: negotiation, tables, discovery, watch streams, upgrades. What the kinds look like, what
-//! their fields default to and which values are valid is in `podium-types`.
+//! Resources are entries in the [`registry`]; no kind has its own handler. [`pipeline`] executes verbs on a [`podium_store::StoreHandle`]
+//! with injected time and randomness, so the simulator runs the same code. [`http`] adds content negotiation, Tables, discovery, watch
+//! streams and protocol upgrades. Schemas, defaulting and validation are in `podium-types`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,5 +1,5 @@
-//! What is asked of the machines themselves: what they said, how they are, and to take a new image or config. The API
-//! asks, the node answers for its own machine and passes the question on to others.
+//! Interface from the API server to machines: logs, status, and image and config changes. The local node handles requests for its own
+//! machine and forwards the rest.
 
 use std::io;
 
@@ -14,16 +14,16 @@ use serde_json::Value;
 use crate::status::Status;
 use crate::streams::Connection;
 
-/// What is asked of a machine beside its objects: subresources of Machine. The API has asked the authorizer before it calls.
+/// Backend of the Machine subresources. Requests are already authorized.
 pub trait MachineStreams: Send + Sync {
-    /// `machines/<name>/log`. Of a machine that does not answer, what others have of it.
+    /// `machines/<name>/log`. If the machine is unreachable, returns the copy that its peers hold.
     fn log<'a>(
         &'a self,
         machine: &'a str,
         options: BootLog,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>>;
 
-    /// `machines/<name>/audit`: what [`crate::audit::files::read`] finds there.
+    /// `machines/<name>/audit`: the output of [`crate::audit::files::read`] on that machine.
     fn audit<'a>(
         &'a self,
         machine: &'a str,
@@ -32,14 +32,14 @@ pub trait MachineStreams: Send + Sync {
     /// `machines/<name>/report`: `podium_init::protocol::Status` as JSON, which holds no secret.
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>>;
 
-    /// What a machine and its pods use. One that does not say soon is given up.
+    /// Returns the resource usage of a machine and its pods, with a short timeout.
     fn usage<'a>(
         &'a self,
         machine: &'a str,
         depth: StatsDetail,
     ) -> BoxFuture<'a, Result<Summary, Status>>;
 
-    /// One of a machine's pages for Prometheus.
+    /// Returns one of a machine's Prometheus endpoints.
     fn metrics<'a>(
         &'a self,
         machine: &'a str,
@@ -48,9 +48,9 @@ pub trait MachineStreams: Send + Sync {
         Box::pin(async move { Err(Status::nothing_there(format!("{machine} has no metrics"))) })
     }
 
-    /// `machines/<name>/image`, POST: checks an image and puts it into the machine's other slot. 422 with a cause for each refusal
-    /// ([`Status::refused_image`]). What can be refused without the image is refused before `body` is read: a client that waits to be
-    /// asked for it sends nothing then.
+    /// POST `machines/<name>/image`: verifies an OS image and writes it to the inactive slot. Fails with 422 and one cause per problem
+    /// ([`Status::refused_image`]). Checks that do not need the image run before `body` is read, so a client that expects `100 Continue`
+    /// uploads nothing.
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
@@ -59,8 +59,8 @@ pub trait MachineStreams: Send + Sync {
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
-    /// `machines/<name>/containerimages`, POST: takes the images of an archive, and says which they are. 400 with the machine's reason
-    /// for one that it does not take; for one that it has no room for, before `body` is read.
+    /// POST `machines/<name>/containerimages`: loads an image archive and returns its images. Fails with 400 and the machine's reason. Lack
+    /// of disk space is detected before `body` is read.
     fn load_images<'a>(
         &'a self,
         machine: &'a str,
@@ -68,12 +68,12 @@ pub trait MachineStreams: Send + Sync {
         body: ImageBody,
     ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>>;
 
-    /// A session with the machine about one volume of a backup, or its copy of the state. No request of the API leads here.
+    /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the API.
     fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move { Err(Status::nothing_there(format!("{machine} keeps no backups"))) })
     }
 
-    /// `machines/<name>/config` and `reset`. 400 with the machine's reason for what it does not do.
+    /// `machines/<name>/config` and `reset`. Fails with 400 and the machine's reason if it rejects the command.
     fn order<'a>(
         &'a self,
         machine: &'a str,
@@ -81,60 +81,60 @@ pub trait MachineStreams: Send + Sync {
     ) -> BoxFuture<'a, Result<Value, Status>>;
 }
 
-/// Whose names the metrics of a machine have. The order of variants is a format between machines.
+/// A machine's metrics endpoints. The variant order is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetricsEndpoint {
-    /// `metrics`: kubelet's.
+    /// `metrics`: kubelet-compatible metrics.
     Agent,
-    /// `metrics/cadvisor`: cAdvisor's.
+    /// `metrics/cadvisor`: cAdvisor-compatible metrics.
     Containers,
-    /// `metrics/node`: node-exporter's.
+    /// `metrics/node`: node-exporter-compatible metrics.
     Machine,
-    /// `metrics/dns`: CoreDNS'.
+    /// `metrics/dns`: CoreDNS-compatible metrics.
     Names,
-    /// `metrics/gateway`: of the requests that have come for Ingresses and Gateways.
+    /// `metrics/gateway`: Ingress and Gateway request metrics.
     Gateway,
-    /// `logs/gateway.log`: the last of them, a line each. No metrics, and not for all who may read those.
+    /// `logs/gateway.log`: the recent access log. Permission to read metrics does not cover it.
     GatewayLog,
 }
 
-/// What an administrator wants of a machine. The order of variants and fields is a format between machines.
+/// An administrator's command to a machine. Variant and field order is part of the wire format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineCommand {
-    /// Its config with all secrets, and what it does not reach by it.
+    /// Return the config, including secrets, and what the machine cannot reach with it.
     ShowConfig,
-    /// To run with another config for a while. The answer has the fields that differ.
+    /// Apply a config on trial. The response lists the changed fields.
     TryConfig {
         /// YAML.
         text: String,
-        /// After so long it goes back, unless it is told to keep it.
+        /// Time until rollback, unless the config is confirmed.
         seconds: u32,
-        /// Only to say whether it would.
+        /// Validate without applying.
         dry_run: bool,
     },
-    /// To keep the config that it tries.
+    /// Confirm the config on trial.
     KeepConfig {
-        /// Which, as the answer to [`MachineCommand::TryConfig`] has called it.
+        /// The digest returned by [`MachineCommand::TryConfig`].
         digest: String,
     },
-    /// To forget something, and to reboot.
+    /// Wipe data and reboot.
     Reset {
         /// `images`, `state` or `all`.
         what: String,
     },
-    /// The images of containers that were loaded.
+    /// List the loaded container images.
     ShowImages,
-    /// To keep one of them no longer than any other.
+    /// Unpin a loaded image so that it can be garbage-collected.
     UnloadImage {
-        /// As a pod names it.
+        /// The image reference, as in a pod spec.
         name: String,
     },
-    /// What its filter has dropped lately.
+    /// List packets that the packet filter dropped recently.
     ShowDrops,
 }
 
 impl std::fmt::Debug for MachineCommand {
-    /// Without the config, which has secrets.
+    /// Omits the config, which contains secrets.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::ShowConfig => write!(out, "show"),
@@ -150,35 +150,35 @@ impl std::fmt::Debug for MachineCommand {
     }
 }
 
-/// A file with images of containers, as `docker save` writes it. The order of fields is a format between machines.
+/// A container image archive, as written by `docker save`. Field order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageArchive {
-    /// How long it is.
+    /// Archive size.
     pub bytes: u64,
-    /// What its only image is to be called, instead of what the file says.
+    /// Overrides the name of the archive's only image.
     pub name: Option<String>,
 }
 
-/// An image that has come in such a file. The order of fields is a format between machines.
+/// An image loaded from an archive. Field order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedImage {
-    /// In full: `docker.io/library/app:1`.
+    /// Fully qualified name, such as `docker.io/library/app:1`.
     pub name: String,
-    /// What a pod's `imageID` shows.
+    /// The digest shown in a pod's `imageID`.
     pub digest: String,
-    /// What it took in the file.
+    /// Size within the archive.
     pub bytes: u64,
 }
 
-/// An image, as it comes.
+/// A streamed image upload.
 pub type ImageBody = BoxStream<'static, io::Result<Bytes>>;
 
-/// Which part of what a machine has said.
+/// Options for reading a machine's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootLog {
-    /// 0: since it booted; -1: the boot before, and so on.
+    /// 0 is the current boot, -1 the previous one, and so on.
     pub boot: i32,
-    /// Go on as lines come.
+    /// Stream new lines.
     pub follow: bool,
     /// Only this many lines from the end.
     pub tail_lines: Option<u64>,

@@ -1,25 +1,25 @@
-//! The part of the state that a node without a replica follows: what it needs for its work, and no more.
+//! Node-scoped watch, which replaces the kubelet's and kube-proxy's watches: streams to each worker only the state that it needs.
 //!
-//! | | what | kept |
+//! | scope | contents | held |
 //! |---|---|---|
-//! | common | all objects of [`CLUSTER_WIDE`]; of Nodes and Machines their [`projection`]s; the [`certificates`] of Ingresses and Gateways | once, in [`SharedChanges`]s |
-//! | its own | its Node and Machine; what has its name for an [`targeting`] (pods, Allotments, ReplicatedVolumes); what its pods refer to, and what their [`pvcs`] bring | by its `scope::NodeScope` |
+//! | common | all [`CLUSTER_WIDE`] objects; trimmed Nodes and Machines ([`projection`]); the [`certificates`] of Ingresses and Gateways | once, in [`SharedChanges`]s |
+//! | per node | its Node and Machine; objects assigned to it ([`targeting`]: pods, Allotments, ReplicatedVolumes); objects that its pods and their [`pvcs`] reference | in its `scope::NodeScope` |
 //!
 //! ```text
-//!  store ── one reader ──► Router ── common ──► pages (for who begins), log (for who follows) ──┐
-//!                            └────── by address, by name ──► keys to look at, of one node ──────┴─► Feed ──► Telling
+//!  store ── one reader ──► Router ── common ──► pages (initial sync), log (updates) ───┐
+//!                            └────── by assignment or key ──► one node's dirty keys ───┴─► Feed ──► Telling
 //! ```
 //!
-//! A voter has one [`NodeWatches`], and a [`NodeWatch`] for each node that follows it; the node keeps a [`podium_store::WatchCache`]. How a
-//! [`WatchBatch`] travels is elsewhere: `podium_uplink` sends it over TLS, the simulator over its network.
+//! A voter has one [`NodeWatches`], and a [`NodeWatch`] per subscribed node; the node keeps a [`podium_store::WatchCache`]. `podium_uplink`
+//! sends each [`WatchBatch`] over TLS, and the simulator over its own network.
 //!
 //! # Invariants
 //!
-//! - After a telling the node holds exactly its share of the state at that revision. What happened in between may be left out.
-//! - The first is not older than anything that was acknowledged before, so a node that comes from another voter never goes back.
-//! - An event wakes only those whose share it changes. What changes for all wakes them seldom enough.
-//! - Nothing waits for a slow node but keys of its own share, and a log that has an end. Behind that it begins anew.
-//! - While nobody follows, nothing is kept and nothing is read.
+//! - After an update, the node holds exactly its scope at that revision. Intermediate states may be skipped.
+//! - The first update includes all acknowledged writes, so a node that switches voters never goes back in time.
+//! - An event wakes only the nodes that it affects. Wakeups for common changes are rate-limited.
+//! - A slow node buffers only the keys of its scope and a bounded log. If it falls behind the log, it resyncs.
+//! - Without subscribers, nothing is cached or read.
 //!
 //! [`CLUSTER_WIDE`]: podium_types::node_scope::CLUSTER_WIDE
 
@@ -44,12 +44,12 @@ pub use stream::{FeedError, NodeWatch, NodeWatches, PATIENCE, REMINDER, RETRY};
 /// Storage keys.
 type Keys = BTreeSet<Arc<str>>;
 
-/// How much a node is told of the other nodes.
+/// The level of detail that a node receives about other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeDetail {
-    /// What it takes to reach them.
+    /// Only the fields needed to reach them.
     Digests,
-    /// Their Nodes and Machines as they are, in which workers of the version before look for images.
+    /// Full Nodes and Machines, in which workers of the previous release look up images.
     Whole,
 }
 

@@ -1,7 +1,7 @@
-//! Patches: what shall be done to an object, in three languages; and server-side apply, which is one of its own ([`apply()`]).
+//! JSON Patch, merge patch, strategic merge patch and server-side apply ([`apply()`]).
 //!
-//! Pure: an object and a patch give an object. Whether the result makes sense is for the rules of the kind to say. Who owns which
-//! fields of an object is told here too ([`Managers`]), as it decides what may be applied.
+//! These are pure functions; the kind's rules validate the result. Field ownership ([`Managers`]) is tracked here too, because it
+//! determines apply conflicts.
 
 mod apply;
 pub(crate) mod bounded_json_patch;
@@ -29,24 +29,24 @@ pub(crate) use merge::{added, duplicate};
 /// The field manager of objects bundled with the image. It yields its fields without a conflict.
 pub(crate) const IMAGE_MANAGER: &str = "podium-image";
 
-/// A patch, by the language it is in.
+/// A parsed patch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Patch {
     /// RFC 6902: a list of operations.
     Json(json_patch::Patch),
-    /// RFC 7396: an object whose nulls take away.
+    /// RFC 7396: an object in which null deletes a field.
     Merge(Value),
-    /// Kubernetes' own: like merge, but lists have keys, and directives say the rest.
+    /// Kubernetes' strategic merge patch: a merge patch with list merge keys and directives.
     Strategic(Value),
 }
 
-/// Why a patch gives nothing.
+/// A patch failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// It is no patch.
+    /// The patch is invalid.
     #[error("{0}")]
     Malformed(String),
-    /// It is not for an object like this.
+    /// The patch does not apply to this object.
     #[error("{0}")]
     Unfit(String),
 }
@@ -79,7 +79,7 @@ impl Patch {
         Ok(Self::Strategic(an_object(patch)?))
     }
 
-    /// Whether it looks at `metadata.managedFields`, or may.
+    /// Returns true if the patch may read or write `metadata.managedFields`.
     #[must_use]
     pub fn names_managers(&self) -> bool {
         const PLACE: &str = "/metadata/managedFields";
@@ -92,10 +92,10 @@ impl Patch {
         }
     }
 
-    /// What the patch makes of an object of a kind.
+    /// Applies the patch to an object.
     ///
     /// # Errors
-    /// [`PatchError::Unfit`], and [`PatchError::Malformed`] for directives that there are not.
+    /// [`PatchError::Unfit`], or [`PatchError::Malformed`] for unknown directives.
     pub fn apply(&self, kind: &Kind, object: &Value) -> Result<Value, PatchError> {
         let patched = match self {
             Self::Json(patch) => bounded_json_patch::apply(
@@ -114,7 +114,7 @@ impl Patch {
         if patched.is_object() {
             Ok(patched)
         } else {
-            Err(PatchError::Unfit("the patch leaves no object".to_owned()))
+            Err(PatchError::Unfit("the patch result is not an object".to_owned()))
         }
     }
 }

@@ -1,16 +1,16 @@
-//! The verbs, carried out on a store.
+//! Request pipeline, which executes API verbs on the store (kube-apiserver's generic registry).
 //!
 //! ```text
-//!            ┌ authorize ─ decode ─ mutate ─ prepare ─ claim ─ validate ─ admit ─┐
-//!  request ──┤                    (on a linearizable view)                       ├─► transaction ─► answer
-//!            └──────────────◄── somebody was faster: again ◄────────────────────┘
+//!            ┌ authorize ─ decode ─ mutate ─ prepare ─ allocate ─ validate ─ admit ─┐
+//!  request ──┤                      (on a linearizable view)                        ├─► transaction ─► response
+//!            └──────────────────────◄── retry on conflict ◄─────────────────────────┘
 //! ```
 //!
-//! A write is decided on a view and committed with guards on everything the decision rests on (the object's revision, its
-//! namespace, the addresses it takes), so two servers that decide at the same time cannot both be right. A decision
-//! whose guard fails is made again on a newer view.
+//! Writes use optimistic concurrency. Each is computed on a view and committed with guards on everything that it depends on (the object's
+//! revision, its namespace, allocated addresses), so conflicting writes from two servers cannot both commit. If a guard fails, the write is
+//! retried on a newer view.
 //!
-//! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are handed in.
+//! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are injected.
 
 pub(crate) mod admission_chain;
 mod admit;
@@ -86,26 +86,25 @@ pub use read::Listing;
 pub use served_object::ServedObject;
 pub use watch::{WatchEvent, WatchKind, Watcher};
 
-/// How often a write is decided again because somebody else was faster. More than any honest contention needs.
+/// Maximum attempts of a conflicting write, well above normal contention.
 const MOST_ATTEMPTS: usize = 64;
 
-/// What a cluster decides once.
+/// Static cluster configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where the addresses of Services come from, beside what ServiceCIDRs add.
+    /// The primary Service CIDR. ServiceCIDR objects add more.
     pub service_cidr: Cidr,
-    /// Addresses in it that no Service gets: that of the cluster's DNS.
+    /// Addresses never allocated to a Service, such as the cluster DNS address.
     pub reserved: Vec<Ipv4Addr>,
-    /// Where the pod addresses of nodes come from; without it a node has those that it says.
+    /// The range for node pod CIDRs. If `None`, nodes specify their own.
     pub pods: Option<PodRange>,
-    /// How many bytes users' objects may take in the store; a quarter more is left for what the cluster notes of them.
-    /// `None` derives it from the voters' memory.
+    /// Storage quota for user objects in bytes. The cluster's own updates may use 25% more. `None` derives it from the voters' memory.
     pub store_bytes: Option<u64>,
-    /// What pods have to keep to where their namespace says nothing.
+    /// The default Pod Security level.
     pub pod_security: Level,
-    /// Who issues tokens: a URL, at which others find the keys to check them.
+    /// The token issuer URL, where verifiers find the public keys.
     pub issuer: String,
-    /// None.
+    /// Injected bugs. Empty in production.
     pub bugs: Bugs,
 }
 
@@ -123,16 +122,14 @@ impl Default for Config {
     }
 }
 
-/// What a request is about.
+/// The target of a request.
 #[derive(Debug, Clone)]
 pub struct Target<'a> {
-    /// The resource.
     pub resource: Arc<Resource>,
     /// The namespace; empty for the cluster scope, and for all namespaces.
     pub namespace: &'a str,
-    /// The object; empty for collections.
+    /// The object name; empty for collections.
     pub name: &'a str,
-    /// The part of it.
     pub subresource: Option<Subresource>,
 }
 
@@ -143,27 +140,27 @@ impl<'a> Target<'a> {
         Self { resource, namespace, name: "", subresource: None }
     }
 
-    /// A part of the object.
+    /// Targets a subresource.
     ///
     /// # Errors
-    /// 404 if its resource has no such part.
+    /// 404 if the resource has no such subresource.
     pub fn part(self, subresource: &str) -> Result<Self, Status> {
         let part = self.resource.subresource(subresource).cloned();
         Ok(Self { subresource: Some(part.ok_or_else(Status::no_such_resource)?), ..self })
     }
 
-    /// What bodies and answers are.
+    /// Returns the kind of request and response bodies.
     pub(crate) fn kind(&self) -> &Arc<Kind> {
         let part = self.subresource.as_ref().and_then(|part| part.kind.as_ref());
         part.unwrap_or(&self.resource.kind)
     }
 
-    /// What the part of it does.
+    /// Returns the subresource's action.
     fn action(&self) -> Option<Action> {
         self.subresource.as_ref().map(|part| part.action)
     }
 
-    /// Its name in messages: `pods/binding`.
+    /// Returns the name used in messages, such as `pods/binding`.
     fn names(&self) -> GroupResource {
         let names = self.resource.names.clone();
         match &self.subresource {
@@ -175,7 +172,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Where the object is stored.
+    /// Returns the object's store key.
     pub(crate) fn key(&self) -> String {
         self.key_of(self.name)
     }
@@ -189,25 +186,24 @@ impl<'a> Target<'a> {
     }
 }
 
-/// What a write has made.
+/// The result of a write.
 #[derive(Debug, Clone)]
 pub struct WriteResult {
     /// The object as served, with its resourceVersion.
     pub object: serde_json::Value,
-    /// The revision of the object; of the transaction, if there was something to change.
+    /// The object's revision, which is the transaction's unless the write was a no-op.
     pub revision: u64,
-    /// Sentences for the client.
     pub warnings: Vec<String>,
 }
 
-/// What a decision may have to wait for, beside the store.
+/// External dependencies of admission, besides the store.
 #[derive(Clone)]
 pub struct ExternalServices {
-    /// Servers of others.
+    /// The webhook client.
     pub callbacks: Arc<dyn WebhookClient>,
-    /// What runs CEL.
+    /// The CEL evaluator.
     pub expressions: Arc<dyn CelEngine>,
-    /// What has come of asking webhooks.
+    /// Webhook call metrics.
     pub webhook_calls: Arc<WebhookMetrics>,
 }
 
@@ -221,7 +217,7 @@ impl Default for ExternalServices {
     }
 }
 
-/// The verbs. Cheap to clone.
+/// Executes API verbs. Cheap to clone.
 #[derive(Clone)]
 pub struct Pipeline {
     store: Arc<dyn StoreHandle>,
@@ -271,72 +267,69 @@ impl Pipeline {
         }
     }
 
-    /// The same with another authorizer.
+    /// Replaces the authorizer.
     #[must_use]
     pub fn with_authorizer(mut self, authorizer: Arc<dyn Authorizer>) -> Self {
         self.authorizer = authorizer;
         self
     }
 
-    /// The same with other stages.
+    /// Replaces the admission chains.
     #[must_use]
     pub fn with_admission(mut self, admission: AdmissionChain) -> Self {
         self.admission = admission;
         self
     }
 
-    /// The same where nodes are heard: their Leases tell when.
+    /// Sets the source of node heartbeats, which node Leases report.
     #[must_use]
     pub fn with_beats(mut self, beats: Arc<dyn HeartbeatSource>) -> Self {
         self.beats = Some(beats);
         self
     }
 
-    /// The same where it is known whether anybody leads: nobody waits for a leader in vain.
+    /// Sets the source of leader status, so that requests fail fast without a leader.
     #[must_use]
     pub fn with_leaders(mut self, leaders: Arc<dyn LeaderMonitor>) -> Self {
         self.leaders = Some(leaders);
         self
     }
 
-    /// The same where servers of others can be called.
+    /// Sets the webhook client.
     #[must_use]
     pub fn with_callbacks(mut self, callbacks: Arc<dyn WebhookClient>) -> Self {
         self.outside.callbacks = callbacks;
         self
     }
 
-    /// The same where expressions can be run.
+    /// Sets the CEL evaluator.
     #[must_use]
     pub fn with_expressions(mut self, expressions: Arc<dyn CelEngine>) -> Self {
         self.outside.expressions = expressions;
         self
     }
 
-    /// What decisions may wait for.
+    /// Returns the external dependencies.
     #[must_use]
     pub fn outside(&self) -> &ExternalServices {
         &self.outside
     }
 
-    /// The same with the kinds that another pipeline over its store has read.
+    /// Shares the resource registry of another pipeline on the same store.
     #[must_use]
     pub fn with_registry(mut self, registry: Registry) -> Self {
         self.registry = registry;
         self
     }
 
-    /// The same over another store.
+    /// Replaces the store.
     #[must_use]
     pub fn with_store(mut self, store: Arc<dyn StoreHandle>) -> Self {
         self.store = store;
         self
     }
 
-    /// Commits nothing, behind everything that has been given to the store from here, and says at which revision.
-    ///
-    /// # Errors
-    /// The store's.
+    /// Commits an empty transaction after all earlier local submissions and returns its revision.
     pub async fn barrier(&self) -> Result<u64, Status> {
         match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),
@@ -344,26 +337,26 @@ impl Pipeline {
         }
     }
 
-    /// What is served now.
+    /// Returns the currently served resources.
     #[must_use]
     pub fn resources(&self) -> Arc<Resources> {
         self.registry.of(&*self.store)
     }
 
-    /// An object by its key, in the form in which it is stored.
+    /// Returns the target for an object key, in storage version.
     ///
     /// # Errors
-    /// 404 if its resource is not served.
+    /// 404 if the resource is not served.
     pub fn target<'a>(&self, key: &'a ObjectKey) -> Result<Target<'a>, Status> {
         let collection = self.collection(&key.resource, &key.namespace)?;
         let resource = self.version_of(key).unwrap_or(collection.resource);
         Ok(Target { name: &key.name, ..Target::collection(resource, &key.namespace) })
     }
 
-    /// All objects that are stored under these names, in one namespace or (empty) everywhere.
+    /// Returns the target for a collection. An empty namespace means all namespaces.
     ///
     /// # Errors
-    /// 404 if they are not served.
+    /// 404 if the resource is not served.
     pub fn collection<'a>(
         &self,
         names: &GroupResource,
@@ -382,45 +375,41 @@ impl Pipeline {
         }
     }
 
-    /// The store below.
     #[must_use]
     pub fn store(&self) -> &Arc<dyn StoreHandle> {
         &self.store
     }
 
-    /// Whether the store takes new objects, as far as this server has seen.
+    /// Returns false if this server has seen the storage quota exceeded.
     #[must_use]
     pub fn has_room(&self) -> bool {
         !self.alarm.is_full()
     }
 
-    /// The mistakes that it makes.
+    /// Returns the injected bugs.
     pub(crate) fn bugs(&self) -> Bugs {
         self.config.bugs
     }
 
-    /// What it was made with.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// Where it has the time from.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// The time.
     #[must_use]
     pub fn now(&self) -> Now {
         self.clock.now()
     }
 
-    /// Asks the authorizer. Every verb does it by itself; callers do for what is not a verb.
+    /// Authorizes a request. Verbs do this themselves; callers use it for other operations.
     ///
     /// # Errors
-    /// 401 for those who have proven nothing, else 403, with a message that says what was asked.
+    /// 401 for unauthenticated users, otherwise 403 with a description of the request.
     pub async fn authorize(
         &self,
         user: &User,
@@ -435,7 +424,7 @@ impl Pipeline {
         if decision == Decision::Allow || request.user.as_node().is_none() {
             return Ok(decision);
         }
-        // What a node may depends on the pods that are bound to it, and this server may know them later than the node.
+        // A node's permissions depend on its pods, and local state may lag behind the node's. Retry on a fresh view.
         Ok(self.authorizer.authorize(request, self.view_or_last().await?).await)
     }
 
@@ -459,7 +448,7 @@ impl Pipeline {
         self.authorize_fields(user, verb, target, "").await
     }
 
-    /// The same for those objects of a collection whose fields are so.
+    /// Authorizes a request with a field selector.
     async fn authorize_fields(
         &self,
         user: &User,
@@ -467,7 +456,7 @@ impl Pipeline {
         target: &Target<'_>,
         fields: &str,
     ) -> Result<(), Status> {
-        // Whoever may look into a namespace may look at it.
+        // A Namespace object is authorized within its own namespace.
         let is_namespace = *target.resource.stored_as() == resources::NAMESPACES;
         let subject = Subject::Object {
             resource: &target.resource,
@@ -478,7 +467,7 @@ impl Pipeline {
         self.authorize_selection(Attributes { user, verb, subject, fields }).await
     }
 
-    /// Everything that anybody has been told is done; [`Status::is_leaderless`] if nobody can know that now.
+    /// Returns a linearizable view, or a [`Status::is_leaderless`] error if there is no leader.
     async fn view(&self) -> Result<View, Status> {
         let read = self.store.read();
         let view = match &self.leaders {
@@ -491,7 +480,7 @@ impl Pipeline {
         view.map_err(|error| Status::from_store(&error))
     }
 
-    /// The same, or the last known state while nobody leads: for what has to go on then.
+    /// Returns a linearizable view, or the last known state if there is no leader.
     pub(crate) async fn view_or_last(&self) -> Result<View, Status> {
         match self.view().await {
             Err(status) if status.is_leaderless() => Ok(self.store.local()),
@@ -503,7 +492,7 @@ impl Pipeline {
         let PendingWrite { mut guards, operations, limit, turn: _turn, .. } = write;
         let (quota, others) = (self.store_quota(), guards.len());
         if let Some(limit) = limit {
-            // What is refused anyhow shall not go through the log.
+            // Keep writes that are certain to be rejected out of the Raft log.
             let view = self.store.local();
             if !view.has_room_for(&operations, limit) {
                 return Err(self.alarm.refuse(&view, quota, limit));

@@ -1,18 +1,18 @@
-//! Mistakes of the pipeline that can be switched on, to see that the simulator finds them; see `podium_store::planted_bugs`.
+//! Injected pipeline bugs, for mutation-testing the simulator. See `podium_store::planted_bugs`.
 
 podium_store::planted_bugs! {
-    /// A cluster IP is given without looking whether it is taken.
+    /// A cluster IP is allocated without checking that it is free.
     AddressReused = "address_reused",
-    /// An update with a resourceVersion overwrites whatever is there.
+    /// An update ignores its resourceVersion precondition.
     UpdateIgnoresResourceVersion = "update_ignores_resource_version",
-    /// A deletion does not compare the uid that it is for.
+    /// A deletion ignores its UID precondition.
     DeleteIgnoresUid = "delete_ignores_uid",
     /// A pod that has a node is bound again.
     BindOverwrites = "bind_overwrites",
     /// Objects are created in namespaces that are being deleted.
     CreateInTerminatingNamespace = "create_in_terminating_namespace",
-    /// What an object takes of a quota is added without looking whether somebody else was faster.
+    /// Quota usage is added without checking for concurrent updates.
     QuotaWithoutGuard = "quota_without_guard",
-    /// A node that follows is told what happened from one revision too far on.
+    /// A node's watch stream starts one revision too late.
     FeedSkipsRevision = "feed_skips_revision",
 }

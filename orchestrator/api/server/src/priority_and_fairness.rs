@@ -1,11 +1,11 @@
-//! Whose request is worked on next: Kubernetes' priority and fairness (KEP-1040), as decisions. Time is handed in.
+//! API Priority and Fairness (APF, KEP-1040): flow control decisions, with time passed in.
 //!
 //! ```text
-//!   request ── schemas ──► a level, and a flow in it ── hall ──► seated, waiting in one of its flow's queues, or refused
+//!   request ── FlowSchemas ──► priority level and flow ── dispatcher ──► seated, queued or rejected
 //! ```
 //!
-//! `schemas` reads what administrators have said, `level` has the queues of one level, and `hall` the seats of all. What waits for them,
-//! and for how long a request needs its seats, is `http::turns`.
+//! `schemas` parses the configuration, `level` holds one level's queues, and `hall` allocates seats across levels. `http::turns` does the
+//! waiting and decides how long a request holds its seats.
 
 mod dispatcher;
 mod flow_schemas;

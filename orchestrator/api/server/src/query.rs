@@ -1,4 +1,4 @@
-//! The query of a request, and paths with percent signs.
+//! Query string parsing and percent-decoding.
 
 use crate::status::Status;
 
@@ -28,13 +28,13 @@ impl Query {
         self.pairs.iter().filter(move |(found, _)| found == name).map(|(_, value)| value.as_str())
     }
 
-    /// `true`, `1`, or the bare name; `false` and `0` are false like no name at all.
+    /// Parses a boolean parameter. `true`, `1` and a bare name are true; `false`, `0` and absence are false.
     pub(crate) fn flag(&self, name: &str) -> bool {
         let is_yes = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
         self.all(name).next().is_some_and(is_yes)
     }
 
-    /// A number.
+    /// Parses a numeric parameter.
     pub(crate) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Status> {
         let parse = |text: &str| {
             text.parse().map_err(|_| {
@@ -47,7 +47,7 @@ impl Query {
     }
 }
 
-/// Takes the percent signs (and, in queries, the plus signs) out. Bytes that are not UTF-8 become replacement characters.
+/// Percent-decodes text, optionally treating `+` as a space. Invalid UTF-8 becomes replacement characters.
 pub(crate) fn decode(text: &str, plus_is_space: bool) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());

@@ -1,8 +1,7 @@
-//! What the API serves: the built-in kinds, and those that the definitions in the store add.
+//! Registry of served resources: built-in kinds and CustomResourceDefinitions (CRDs).
 //!
-//! A request takes a snapshot when it begins ([`Registry::of`]) and is answered by it to its end, however the registry changes meanwhile.
-//! Nobody follows the store for it: whoever asks finds the definitions that the store has then, and only those that are new are read.
-//! Nothing here or above knows a kind by name: a custom kind is an entry like any other.
+//! Each request uses one snapshot ([`Registry::of`]) throughout. There is no background watch: a lookup checks the store's current CRDs and
+//! parses only the changed ones. Custom resources are ordinary entries, and no kind is special-cased by name.
 
 mod crd;
 
@@ -20,11 +19,11 @@ pub use crd::RegisteredCrd;
 static DEFINITIONS: LazyLock<String> =
     LazyLock::new(|| ObjectKey::prefix(&CUSTOM_RESOURCE_DEFINITIONS, Some("")));
 
-/// What is served, in the order of discovery.
+/// A snapshot of the served resources, in discovery order.
 #[derive(Debug, Default)]
 pub struct Resources {
     all: Vec<Arc<Resource>>,
-    /// By the keys of their definitions.
+    /// Custom resources by CRD store key.
     custom: BTreeMap<Arc<str>, Arc<RegisteredCrd>>,
     /// See [`Resources::documents`].
     documents: OnceLock<Vec<Document>>,
@@ -37,7 +36,7 @@ pub struct Document {
     pub group: String,
     /// `v1`
     pub version: String,
-    /// Of its text.
+    /// Content hash.
     pub hash: String,
 }
 
@@ -48,7 +47,7 @@ impl Resources {
         Self { all: kinds::served().to_vec(), ..Self::default() }
     }
 
-    /// What is served by these definitions; what is known of them here is not read again.
+    /// Builds a snapshot for these CRDs, reusing unchanged ones.
     fn defined_by<'a>(&self, definitions: impl Iterator<Item = &'a Arc<Record>>) -> Self {
         let read = |record: &Arc<Record>| match self.custom.get(&record.key) {
             Some(known) if Arc::ptr_eq(&known.record, record) => Arc::clone(known),
@@ -63,26 +62,26 @@ impl Resources {
         Self { all, custom, documents: OnceLock::new() }
     }
 
-    /// The custom kind whose objects are stored under these names.
+    /// Returns the CRD of a group and resource.
     #[must_use]
     pub fn custom(&self, names: &GroupResource) -> Option<&Arc<RegisteredCrd>> {
-        // The groups of custom kinds are domains.
+        // CRD groups always contain a dot.
         let may_be = !self.custom.is_empty() && names.group.contains('.');
         may_be.then(|| self.custom.get(&*definition_key(names))).flatten()
     }
 
-    /// All that are defined, also those that are not served.
+    /// Returns all CRDs, including unserved ones.
     pub fn custom_kinds(&self) -> impl Iterator<Item = &Arc<RegisteredCrd>> {
         self.custom.values()
     }
 
-    /// Every kind once, in the version in which its objects are stored.
+    /// Returns each resource once, in storage version.
     pub fn all_stored(&self) -> impl Iterator<Item = &Arc<Resource>> {
         let built_in = kinds::served().iter().filter(|resource| resource.is_stored_form());
         built_in.chain(self.custom_kinds().filter_map(|kind| kind.stored()))
     }
 
-    /// All of them.
+    /// Returns all served resources.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.all.iter()
     }
@@ -93,7 +92,7 @@ impl Resources {
         self.of_group_version(group, version).find(|it| it.names.resource == resource)
     }
 
-    /// The resource under whose names objects are stored, in the version in which they are.
+    /// Returns a resource in its storage version.
     #[must_use]
     pub fn stored(&self, names: &GroupResource) -> Option<&Arc<Resource>> {
         kinds::stored(names).or_else(|| self.custom(names)?.stored())
@@ -121,18 +120,18 @@ impl Resources {
         self.all.iter().filter(move |it| it.kind.group == group && it.kind.version == version)
     }
 
-    /// The OpenAPI documents, named by `make` when they are asked for the first time.
+    /// Returns the OpenAPI document index, computing it with `make` on first use.
     pub fn documents(&self, make: impl FnOnce(&Self) -> Vec<Document>) -> &[Document] {
         self.documents.get_or_init(|| make(self))
     }
 }
 
-/// Where the definition of a custom kind is stored.
+/// Returns the store key of a resource's CRD.
 pub(crate) fn definition_key(names: &GroupResource) -> String {
     format!("{}{names}", *DEFINITIONS)
 }
 
-/// The [`Resources`] that were last asked for, and at which revision. Clones are the same registry.
+/// Cache of the latest [`Resources`] and its revision, shared between clones.
 #[derive(Debug, Clone)]
 pub struct Registry(Arc<Mutex<(Arc<Resources>, Revision)>>);
 
@@ -143,11 +142,11 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// What is served by all that a store has applied.
+    /// Returns the snapshot for the store's applied state.
     #[must_use]
     pub fn of(&self, store: &dyn StoreHandle) -> Arc<Resources> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Under the lock, or who comes later could bring an older view.
+        // Take the view under the lock, or a later caller could install an older one.
         let view = store.local();
         let (resources, revision) = &mut *known;
         if *revision != view.revision() {

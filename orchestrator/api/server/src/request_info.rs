@@ -1,27 +1,25 @@
-//! What a request asks for: the one reading of method and path that the audit log, flow schemas, metrics and servers of others go by.
+//! Request attributes (Kubernetes' RequestInfo), parsed once for audit, flow control, metrics and aggregation.
 //!
-//! Only the form of the path is looked at, so there is an answer also for what nobody serves. Which of our own resources is meant, and
-//! what is done with it, says `http::route`.
+//! Parsing depends only on the path's shape, so it also works for unserved resources. `http::route` resolves local resources.
 
 use http::{Method, Uri};
 use serde::Serialize;
 
 use crate::query::{Query, decode};
 
-/// See the module.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RequestInfo {
-    /// As roles spell it.
+    /// The RBAC verb.
     pub(crate) verb: String,
-    /// Empty if it is that of a resource.
+    /// The non-resource URL. Empty for resource requests.
     pub(crate) path: String,
-    /// `None` if the path is of no resource.
+    /// `None` for non-resource URLs.
     pub(crate) object: Option<Object>,
-    /// Who has to understand it.
+    /// The server that handles the request.
     pub(crate) reader: ServedBy,
 }
 
-/// What a path of a resource names. What it does not name is empty.
+/// The segments of a resource path. Absent ones are empty.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Object {
@@ -37,11 +35,11 @@ pub(crate) struct Object {
     pub(crate) name: String,
 }
 
-/// Who answers a request. It has to be read as they will read it.
+/// The server that handles a request. Parsing must match that server's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServedBy {
     This,
-    /// The server of an APIService. Where it is not known what that makes of a request, it is taken for the larger wish.
+    /// An aggregated API server. Ambiguous requests are interpreted as the broader one.
     Another,
 }
 
@@ -50,7 +48,7 @@ impl RequestInfo {
         let parts = uri.path().split('/').filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
         let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-        // As the oldest clients ask, which other servers still answer.
+        // Legacy verb-in-path form, which aggregated servers still accept.
         let said =
             matches!(parts[..], ["apis", _, _, "watch" | "proxy", _, ..]).then(|| parts.remove(3));
         let Some(mut object) = object(&parts, reader) else {
@@ -69,7 +67,7 @@ impl RequestInfo {
         Self { verb, path: String::new(), object: Some(object), reader }
     }
 
-    /// Whether its answer goes on for as long as the client wants, or the other end.
+    /// Returns true for long-running requests.
     pub(crate) fn goes_on(&self) -> bool {
         const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
         let part = self.object.as_ref().map_or("", |it| &it.subresource);
@@ -77,7 +75,7 @@ impl RequestInfo {
     }
 }
 
-/// The verb of a request for what is no resource.
+/// Returns the verb of a non-resource request.
 pub(crate) fn on_path(method: &Method) -> String {
     if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() }
 }
@@ -88,10 +86,10 @@ fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return None,
     };
-    // Here a custom kind may be called `status`; to Kubernetes' library every group has namespaces.
+    // Locally, a custom resource may be named `status`. Kubernetes' library treats `namespaces` specially in every group.
     let has_namespaces = group.is_empty() || reader == ServedBy::Another;
     let (namespace, rest) = match rest {
-        // A namespace is in itself.
+        // A Namespace's namespace attribute is its own name.
         ["namespaces", name] | ["namespaces", name, "status" | "finalize", ..]
             if has_namespaces =>
         {
@@ -111,7 +109,7 @@ fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
     })
 }
 
-/// A list or a watch that selects one name is about that object.
+/// Returns the verb. A list or watch that selects one name targets that object.
 fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: ServedBy) -> Option<&'static str> {
     let is_one = !object.name.is_empty();
     match *method {
@@ -134,7 +132,7 @@ fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: ServedBy) -> Op
 
 fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
     let term = match reader {
-        // Behind a backslash a comma parts nothing, and a rule for one name would hide a list of all.
+        // An escaped comma is not a separator. Misparsing it would let a rule for one name hide a full list.
         ServedBy::This if selector.contains('\\') => None,
         ServedBy::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
         ServedBy::Another => selector.strip_prefix("metadata.name="),
@@ -159,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn method_and_path_say_what_is_asked_for() {
+    fn attributes_derive_from_method_and_path() {
         for (request, expected) in [
             ("GET /api/v1/pods", "list |pods|||"),
             ("GET //api/v1/namespaces/a/%73ecrets/b", "get |secrets||a|b"),
@@ -179,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_another_server_is_read_as_that_reads_it() {
+    fn aggregated_requests_are_parsed_like_their_server_does() {
         for (request, expected) in [
             ("GET /", "get"),
             ("GET /fish", "list g|fish|||"),

@@ -1,4 +1,4 @@
-//! Objects as autoscalers name them, by their kind: which resource that is, and what their subresource `scale` says.
+//! Resolution of a HorizontalPodAutoscaler's scale target to its resource and `scale` subresource.
 
 use std::sync::Arc;
 
@@ -9,29 +9,29 @@ use crate::authentication::User;
 use crate::pipeline::{Pipeline, ReadOptions, Target};
 use crate::status::Status;
 
-/// Who asks for autoscalers.
+/// Returns the autoscaler controller's user.
 pub(crate) fn user() -> User {
     User::system("controller:horizontal-pod-autoscaler")
 }
 
-/// The resource of the kind that is named.
+/// Maps a kind to its resource.
 pub(crate) fn resource_of(pipeline: &Pipeline, named: &ObjectRef) -> Result<Arc<Resource>, String> {
     let (resources, ObjectRef { group, kind, .. }) = (pipeline.resources(), named);
     let mut all = resources.all().filter(|it| it.kind.group == *group && it.kind.name == *kind);
     all.next().cloned().ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
 }
 
-/// The scale of an object of a namespace.
+/// Returns the scale of a namespaced object.
 ///
 /// # Errors
-/// A sentence for the autoscaler's condition.
+/// Returns a message for the autoscaler's condition.
 pub async fn scale_of(
     pipeline: &Pipeline,
     namespace: &str,
     named: &ObjectRef,
 ) -> Result<Scale, String> {
     let resource = resource_of(pipeline, named)?;
-    // An autoscaler is of one namespace, and so are the rights of who has made it.
+    // An autoscaler and its creator's permissions are limited to one namespace.
     if !resource.namespaced() || resource.subresource("scale").is_none() {
         return Err(format!("{} is not namespaced, or has no subresource scale", resource.names));
     }
@@ -39,7 +39,7 @@ pub async fn scale_of(
     let target = Target { name: &named.name, ..Target::collection(resource, namespace) };
     let (user, options) = (user(), ReadOptions::default());
     let read = async {
-        // In this order: as long as the object has the generation that was read, the scale is true.
+        // Read the object first, so that the scale is valid as long as its generation is unchanged.
         let whole = pipeline.get(&user, &target, &options).await?.value();
         let scale = pipeline.get(&user, &target.clone().part("scale")?, &options).await?.value();
         Ok::<_, Status>((whole, scale))

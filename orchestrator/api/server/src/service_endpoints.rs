@@ -1,11 +1,11 @@
-//! Which pods stand behind a port of a Service.
+//! Resolution of a Service port to its ready pods, using EndpointSlices.
 
 use podium_types::object::{at, i64_at, list_at, str_at};
 use serde_json::Value;
 
 use crate::status::Status;
 
-/// A pod that serves a port of a Service, as a slice says.
+/// A pod endpoint from an EndpointSlice.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint<'a> {
     pub(crate) pod: &'a str,
@@ -13,7 +13,7 @@ pub(crate) struct Endpoint<'a> {
     pub(crate) port: u16,
 }
 
-/// What slices call the port that a client names, or numbers; the port of a Service that has one without a name is not named.
+/// Maps a Service port name or number to its EndpointSlice port name, which is empty for an unnamed port.
 pub(crate) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a str, Status> {
     let Ok(number) = asked.parse::<i64>() else { return Ok(asked) };
     let mut ports = list_at(service, &["spec", "ports"]).iter();
@@ -38,7 +38,7 @@ pub(crate) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec
         ready.extend(list_at(slice, &["endpoints"]).iter().filter_map(|endpoint| {
             let text = |field| str_at(endpoint, &["targetRef", field]).unwrap_or_default();
             let is_pod = text("kind") == "Pod" && text("namespace") == namespace;
-            // Absent is ready.
+            // A missing condition means ready.
             let is_ready = at(endpoint, &["conditions", "ready"]) != &Value::Bool(false);
             let address = list_at(endpoint, &["addresses"]).first()?.as_str()?;
             (is_pod && is_ready).then_some(Endpoint { pod: text("name"), address, port })

@@ -1,7 +1,7 @@
-//! Why a request was not carried out, in the words of Kubernetes.
+//! API errors (Kubernetes' `Status`).
 //!
-//! Clients act on code and reason, people read the message; both are part of the contract (apimachinery's
-//! `api/errors`). One type for all verbs, because that is what the wire has.
+//! Clients act on the code and reason, and users read the message; both follow apimachinery's `api/errors`. All verbs share one error type,
+//! as on the wire.
 
 use std::iter;
 use std::time::Duration;
@@ -16,42 +16,41 @@ use serde_json::{Map, Value, json};
 use crate::host_traits::Leaderless;
 use crate::patch::Conflict;
 
-/// The cause of a [`Status::leaderless`], for programs.
+/// Machine-readable cause of a [`Status::leaderless`].
 const LEADERLESS: &str = "NoLeader";
 const REDEFINED: &str = "the definition of the kind has changed meanwhile; try again";
 
-/// An answer that is not the object asked for.
+/// An API error response.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
     /// The HTTP status.
     pub code: u16,
-    /// For programs: `NotFound`; empty if there is no name for it.
+    /// Machine-readable reason, such as `NotFound`. May be empty.
     pub reason: &'static str,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
-    /// What it is about.
     pub details: Box<Details>,
-    /// With `Expired`: where to go on.
+    /// With `Expired`: a token for continuing the list.
     pub continue_token: Option<String>,
-    /// The change may have been made all the same, or may yet be.
+    /// True if the write may have been applied, or may still be.
     pub outcome_unknown: bool,
 }
 
-/// What a [`Status`] is about.
+/// The details of a [`Status`].
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Details {
-    /// Of the object.
+    /// The object's name.
     pub name: String,
-    /// Of the resource.
+    /// The resource's API group.
     pub group: String,
     /// The plural resource, or for `Invalid` the kind.
     pub kind: String,
-    /// Of the object.
+    /// The object's UID.
     pub uid: String,
     /// `(reason, message, field)` each; an empty field is left out.
     pub causes: Vec<(String, String, String)>,
-    /// When to try again.
+    /// Suggested retry delay.
     pub retry_after_seconds: Option<u64>,
 }
 
@@ -117,19 +116,19 @@ impl Status {
         self
     }
 
-    /// The request makes no sense.
+    /// 400: the request is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// Nobody knows who is asking.
+    /// 401: authentication failed.
     #[must_use]
     pub fn unauthorized() -> Self {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// It may not be done; `why` says by which rule. An empty name stands for the collection.
+    /// 403 for a resource, with the reason in `why`. An empty name means the collection.
     #[must_use]
     pub fn forbidden(resource: &GroupResource, name: &str, why: &str) -> Self {
         let subject =
@@ -137,19 +136,19 @@ impl Status {
         Self::new(403, "Forbidden", format!("{subject} is forbidden: {why}")).about(resource, name)
     }
 
-    /// Something may not be done, whatever roles say.
+    /// 403 that no role can override.
     #[must_use]
     pub fn not_allowed(why: &str) -> Self {
         Self::new(403, "Forbidden", format!("forbidden: {why}"))
     }
 
-    /// A path that is not a resource may not be read.
+    /// 403 for a non-resource URL.
     #[must_use]
     pub fn forbidden_path(user: &str, verb: &str, path: &str) -> Self {
         Self::new(403, "Forbidden", format!("forbidden: User {user:?} cannot {verb} path {path:?}"))
     }
 
-    /// An object cannot be created in a namespace that is going.
+    /// 403: the namespace is terminating.
     #[must_use]
     pub fn namespace_terminating(resource: &GroupResource, name: &str, namespace: &str) -> Self {
         let why = format!(
@@ -175,13 +174,13 @@ impl Status {
         Self::new(404, "NotFound", "the server could not find the requested resource")
     }
 
-    /// There is nothing at the end of a path; `message` says what there is.
+    /// 404 with a custom message.
     #[must_use]
     pub fn nothing_there(message: impl Into<String>) -> Self {
         Self::new(404, "NotFound", message)
     }
 
-    /// The resource does not know the verb.
+    /// 405: the resource does not support the verb.
     #[must_use]
     pub fn method_not_allowed(resource: &GroupResource, verb: &str) -> Self {
         let message =
@@ -189,14 +188,14 @@ impl Status {
         Self::new(405, "MethodNotAllowed", message).about(resource, "")
     }
 
-    /// The definition of a custom kind is being deleted.
+    /// 405: the CRD is terminating.
     #[must_use]
     pub fn kind_ends(resource: &GroupResource) -> Self {
         let message = "create not allowed while custom resource definition is terminating";
         Self::new(405, "MethodNotAllowed", message).about(resource, "")
     }
 
-    /// The definition of a custom kind has changed since the request came.
+    /// 429: the CRD changed during the request.
     #[must_use]
     pub fn redefined() -> Self {
         Self::too_often(REDEFINED, Duration::ZERO)
@@ -208,7 +207,7 @@ impl Status {
         self.message == REDEFINED
     }
 
-    /// The path does not know the method.
+    /// 405: the path does not support the method.
     #[must_use]
     pub fn method_not_allowed_on_path() -> Self {
         Self::new(
@@ -218,14 +217,14 @@ impl Status {
         )
     }
 
-    /// The client takes none of the forms that there are.
+    /// 406: the client accepts no supported media type.
     #[must_use]
     pub fn not_acceptable(accepted: &str) -> Self {
         let message = format!("only the following media types are accepted: {accepted}");
         Self::new(406, "NotAcceptable", message)
     }
 
-    /// The body has a form that is not read.
+    /// 415: the body's media type is unsupported.
     #[must_use]
     pub fn unsupported_media_type(accepted: &str) -> Self {
         let message = format!(
@@ -234,7 +233,7 @@ impl Status {
         Self::new(415, "UnsupportedMediaType", message)
     }
 
-    /// An object of that name is there.
+    /// 409: the name is taken.
     #[must_use]
     pub fn already_exists(resource: &GroupResource, name: &str) -> Self {
         Self::new(409, "AlreadyExists", format!("{resource} {name:?} already exists"))
@@ -250,14 +249,14 @@ impl Status {
         Self::new(409, "AlreadyExists", message).about(resource, name)
     }
 
-    /// The object is not as the request supposes.
+    /// 409: a precondition failed.
     #[must_use]
     pub fn conflict(resource: &GroupResource, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {why}");
         Self::new(409, "Conflict", message).about(resource, name)
     }
 
-    /// Others own what somebody applies, and want it otherwise. Causes are in the order of the managers.
+    /// 409 for server-side apply conflicts. Causes are sorted by manager.
     #[must_use]
     pub fn apply_conflict(conflicts: &[Conflict]) -> Self {
         let mut conflicts: Vec<&Conflict> = conflicts.iter().collect();
@@ -281,7 +280,7 @@ impl Status {
         })
     }
 
-    /// The object was changed by somebody else.
+    /// 409: the resourceVersion is outdated.
     #[must_use]
     pub fn modified(resource: &GroupResource, name: &str) -> Self {
         Self::conflict(
@@ -291,7 +290,7 @@ impl Status {
         )
     }
 
-    /// The uid is that of another object.
+    /// 409: the UID precondition failed.
     #[must_use]
     pub fn other_uid(resource: &GroupResource, name: &str, wanted: &str, found: &str) -> Self {
         let why = format!(
@@ -300,13 +299,13 @@ impl Status {
         Self::conflict(resource, name, &why)
     }
 
-    /// History that the request needs has been forgotten.
+    /// 410: the required history was compacted.
     #[must_use]
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(410, "Expired", message)
     }
 
-    /// A watch wants to begin before the oldest event.
+    /// 410: a watch starts before the oldest retained event.
     #[must_use]
     pub fn too_old(asked: u64, oldest: u64) -> Self {
         Self::expired(format!("too old resource version: {asked} ({oldest})"))
@@ -319,7 +318,7 @@ impl Status {
         Self::new(413, "RequestEntityTooLarge", message)
     }
 
-    /// The object breaks the rules of its kind.
+    /// 422: the object failed validation.
     #[must_use]
     pub fn invalid(kind: &Kind, name: &str, causes: &[Cause]) -> Self {
         let mut status = Self::new(422, "Invalid", validation::invalid_message(kind, name, causes));
@@ -336,14 +335,14 @@ impl Status {
         status
     }
 
-    /// A request (its options, its patch) breaks a rule: one cause, already in words.
+    /// 422 with one preformatted cause, for invalid options or patches.
     #[must_use]
     pub fn invalid_field(subject: &str, field: &str, reason: &str, message: &str) -> Self {
         let text = format!("{subject} is invalid: {field}: {message}");
         Self::new(422, "Invalid", text).cause(reason, message, field)
     }
 
-    /// A machine does not take an image: a cause for each check that it has failed, with the check as the reason.
+    /// 422: a machine rejected an OS image. Each failed check is a cause, with its name as the reason.
     #[must_use]
     pub fn refused_image(machine: &str, refusals: &[OsRefusal]) -> Self {
         let lines = refusals.iter().map(|it| format!("{}: {}; {}", it.check, it.found, it.advice));
@@ -362,7 +361,7 @@ impl Status {
         Self::new(422, "Invalid", message).cause("UnexpectedServerResponse", why, "patch")
     }
 
-    /// Not yet: who asks has asked too often. Clients wait so long by themselves.
+    /// 429 with a `Retry-After` delay, which clients honour automatically.
     #[must_use]
     pub fn too_often(message: impl Into<String>, wait: Duration) -> Self {
         let mut status = Self::too_many_requests(message);
@@ -370,22 +369,22 @@ impl Status {
         status
     }
 
-    /// Not yet: this would be one too many.
+    /// 429 without a retry delay.
     #[must_use]
     pub fn too_many_requests(message: impl Into<String>) -> Self {
         Self::new(429, "TooManyRequests", message)
     }
 
-    /// Not yet: this client, or all of its kind, have too much under way.
+    /// 429: the client or its class has too many requests in flight.
     #[must_use]
     pub(crate) fn busy() -> Self {
-        let message = "too many requests are under way, please try again later";
+        let message = "too many requests are in flight, please try again later";
         let mut status = Self::too_many_requests(message);
         status.details.retry_after_seconds = Some(1);
         status
     }
 
-    /// Something is wrong here.
+    /// 500: an internal error.
     #[must_use]
     pub fn internal(message: impl std::fmt::Display) -> Self {
         Self::new(500, "InternalError", format!("Internal error occurred: {message}")).cause(
@@ -395,13 +394,13 @@ impl Status {
         )
     }
 
-    /// Not now.
+    /// 503: temporarily unavailable.
     #[must_use]
     pub fn service_unavailable(message: impl Into<String>) -> Self {
         Self::new(503, "ServiceUnavailable", message)
     }
 
-    /// Nobody leads, so nothing can be written, nor be known to be the newest.
+    /// 503: there is no leader, so writes and linearizable reads fail.
     #[must_use]
     pub fn leaderless(silence: &Leaderless) -> Self {
         let known = format!("no leader since {}: {}", print_time(silence.since), silence.why);
@@ -417,13 +416,13 @@ impl Status {
         self.leaderless_since().is_some()
     }
 
-    /// Since when nobody leads and why, if that is the reason.
+    /// For a leaderless error, returns the description of its start time and cause.
     pub(crate) fn leaderless_since(&self) -> Option<&str> {
         let cause = self.details.causes.iter().find(|(reason, ..)| reason == LEADERLESS);
         cause.map(|(_, known, _)| known.as_str())
     }
 
-    /// No answer in time.
+    /// 504: the request timed out.
     #[must_use]
     pub fn timeout(message: impl Into<String>) -> Self {
         Self::new(504, "Timeout", format!("Timeout: {}", message.into()))
@@ -438,7 +437,7 @@ impl Status {
         status.cause("ResourceVersionTooLarge", "Too large resource version", "")
     }
 
-    /// The store holds as much as it may. This does not pass by itself, so clients are not told to try again.
+    /// 507: the storage quota is exceeded. It has no retry delay, because it does not clear by itself.
     #[must_use]
     pub fn store_full(used_bytes: u64, limit_bytes: u64, largest: &str) -> Self {
         let (used, limit) = (mebibytes(used_bytes), mebibytes(limit_bytes));
@@ -449,7 +448,7 @@ impl Status {
         Self::new(507, "InsufficientStorage", message)
     }
 
-    /// What an error of the store means to a client.
+    /// Maps a store error to an API error.
     #[must_use]
     pub fn from_store(error: &StoreError) -> Self {
         let mut status = match error {
@@ -473,7 +472,7 @@ impl Status {
         status
     }
 
-    /// The object on the wire.
+    /// Serializes the `Status` object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut metadata = json!({});
@@ -494,7 +493,7 @@ impl Status {
     }
 }
 
-/// The answer to a deletion that has been carried out: `Success`, and what is gone.
+/// Builds the `Success` response for a completed deletion.
 #[must_use]
 pub fn success(resource: &GroupResource, name: &str, uid: &str) -> Value {
     let details = Details { uid: uid.to_owned(), ..Details::of(resource, name) };
@@ -503,7 +502,7 @@ pub fn success(resource: &GroupResource, name: &str, uid: &str) -> Value {
     })
 }
 
-/// With one digit behind the point.
+/// Formats bytes as MiB with one decimal.
 pub(crate) fn mebibytes(bytes: u64) -> String {
     let tenths = bytes.saturating_mul(10) / (1024 * 1024);
     format!("{}.{}", tenths / 10, tenths % 10)

@@ -1,4 +1,4 @@
-//! Steps, made as calls of the pipeline; and tokens, which are no step, as nothing is written.
+//! Executes controller steps as pipeline calls. Also issues tokens, which are not steps because they write nothing.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -15,11 +15,10 @@ use crate::patch::Patch;
 use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
-/// How many calls are under way at once: as many as a store commits together, and a small part of what it queues for others.
+/// Maximum concurrent calls: one store commit batch, and a small fraction of the store's queue.
 const TOGETHER: usize = 64;
 
-/// Makes calls that do not depend on each other; gives what came of each, in their order. Objects that are made in one namespace
-/// share transactions.
+/// Executes independent steps and returns their results in order. Creations in the same namespace share transactions.
 pub async fn make_all(
     pipeline: &Pipeline,
     user: &User,
@@ -79,18 +78,18 @@ pub async fn make_all_contained(
     made.into_iter().map(|(_, answer)| answer).collect()
 }
 
-/// Objects of one resource that are to be made in one namespace.
+/// Objects of one resource to create in one namespace.
 #[derive(Default)]
 struct CreateBatch {
-    /// Of their steps.
+    /// Indices of the corresponding steps.
     places: Vec<usize>,
     objects: Vec<Value>,
 }
 
-/// Makes one call; gives the revision by which it is done.
+/// Executes one step and returns the revision at which it took effect.
 ///
 /// # Errors
-/// The pipeline's. Of a Bind, the first of the pods' that were refused; others may have been bound.
+/// Returns the pipeline's error. For a Bind, this is the first rejected pod's; other pods may have been bound.
 pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
     or_internal_error(attempt(pipeline, user, step).await)
 }
@@ -151,10 +150,7 @@ async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
     }
 }
 
-/// [`Step::Update`], also of an object that has not been read yet.
-///
-/// # Errors
-/// The pipeline's.
+/// Executes a [`Step::Update`]. The object may still be undecoded.
 pub async fn update(
     pipeline: &Pipeline,
     user: &User,
@@ -166,10 +162,7 @@ pub async fn update(
     Ok(pipeline.update(user, &target, object, &WriteOptions::default()).await?.revision)
 }
 
-/// The answer to a TokenRequest for a ServiceAccount.
-///
-/// # Errors
-/// The pipeline's.
+/// Submits a TokenRequest for a ServiceAccount and returns the response.
 pub async fn token(
     pipeline: &Pipeline,
     user: &User,

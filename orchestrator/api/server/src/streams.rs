@@ -1,6 +1,6 @@
-//! What goes on inside a pod: its logs, programs run in it, and its ports. The API asks, the node answers.
+//! Interface from the API server to nodes for pod logs, exec, attach and port connections (the kubelet's streaming API).
 //!
-//! The API has looked the pod up, asked the authorizer and chosen the container before it calls.
+//! The API server has already looked up the pod, authorized the request and selected the container.
 
 use std::pin::Pin;
 
@@ -14,18 +14,18 @@ use tokio::sync::mpsc;
 
 use crate::status::Status;
 
-/// A place that bytes come from.
+/// A byte source.
 pub type Reader = Pin<Box<dyn AsyncRead + Send>>;
-/// A place that bytes go to. Shutting it down is the end of the container's input.
+/// A byte sink. Shutting it down closes the container's input.
 pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// The containers of pods, as far as their streams go. What an implementation leaves out is refused.
+/// Access to pods' streams. Unimplemented methods return an error.
 pub trait PodStreams: Send + Sync {
-    /// The log of a container, from where `options` says. With `follow` the stream ends when the container is gone;
-    /// dropping it ends the work. An error in the middle ends the answer.
+    /// Streams a container's log. With `follow`, the stream ends when the container is gone. Dropping it cancels the read, and an error
+    /// ends the response.
     ///
-    /// `pod` is the whole object. One without a uid means the last pod of its name that was deleted from its node: the log is
-    /// empty if there was none, and the container need not be named if it had only one.
+    /// `pod` is the full object. Without a UID it means the last deleted pod of that name on its node: the log is empty if there was none,
+    /// and the container name is optional if it had only one.
     fn logs<'a>(
         &'a self,
         _pod: &'a Value,
@@ -34,7 +34,7 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Runs a program in a container. Dropping the session ends the connection, not necessarily the program.
+    /// Runs a command in a container. Dropping the session closes the connection, but may not stop the process.
     fn exec<'a>(
         &'a self,
         _pod: &'a Value,
@@ -43,7 +43,7 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Joins the streams of a container's own program; `request.command` is empty.
+    /// Attaches to a container's main process. `request.command` is empty.
     fn attach<'a>(
         &'a self,
         _pod: &'a Value,
@@ -52,7 +52,7 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Connects to a port as the pod's own programs do, at its loopback address.
+    /// Connects to a port on the pod's loopback address.
     fn connect<'a>(
         &'a self,
         _pod: &'a Value,
@@ -61,8 +61,7 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Connects to a port at the pod's own address, as others in the cluster do. What listens at its loopback address alone is
-    /// not found, and nothing that is not the pod's, whatever its object says.
+    /// Connects to a port on the pod's IP. Cannot reach loopback-only listeners, or anything outside the pod regardless of the Pod object.
     fn reach<'a>(
         &'a self,
         _pod: &'a Value,
@@ -74,18 +73,18 @@ pub trait PodStreams: Send + Sync {
 
 /// A connection to a pod's port. Dropping both ends closes it.
 pub struct Connection {
-    /// What the pod says.
+    /// Data from the pod.
     pub reader: Reader,
-    /// What the pod hears. Shutting it down says that there will be no more.
+    /// Data to the pod. Shutting it down sends EOF.
     pub writer: Writer,
 }
 
-/// Which part of a log, and in what form.
+/// Log options (PodLogOptions).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogOptions {
     /// The container; always set.
     pub container: String,
-    /// Go on as lines come.
+    /// Stream new lines.
     pub follow: bool,
     /// The instance before the last restart.
     pub previous: bool,
@@ -97,11 +96,11 @@ pub struct LogOptions {
     pub timestamps: bool,
     /// End after this many bytes.
     pub limit_bytes: Option<u64>,
-    /// Only what was written to this output; nothing: both.
+    /// Only this output stream. `None` means both.
     pub output: Option<LogOutput>,
 }
 
-/// Where a line of a log was written to.
+/// The output stream of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogOutput {
     /// Standard output, or the terminal.
@@ -110,20 +109,20 @@ pub enum LogOutput {
     Stderr,
 }
 
-/// A program to run, and how it is connected.
+/// An exec or attach request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecRequest {
     /// The container; always set.
     pub container: String,
-    /// The program and its arguments; at least one, except for attach.
+    /// The command and its arguments. Empty only for attach.
     pub command: Vec<String>,
     /// Whether the client sends input.
     pub stdin: bool,
-    /// Whether it wants the output.
+    /// Whether the client reads stdout.
     pub stdout: bool,
-    /// Whether it wants the errors apart; never with `tty`.
+    /// Whether the client reads stderr separately. Never set with `tty`.
     pub stderr: bool,
-    /// Whether to give it a terminal.
+    /// Whether to allocate a terminal.
     pub tty: bool,
 }
 
@@ -136,30 +135,28 @@ pub struct TerminalSize {
     pub rows: u16,
 }
 
-/// A running program. What was not asked for is `None`.
+/// A running process. Streams that were not requested are `None`.
 pub struct ExecSession {
-    /// Its input.
     pub stdin: Option<Writer>,
-    /// Its output; with a terminal, all of it.
+    /// With a terminal, this includes stderr.
     pub stdout: Option<Reader>,
-    /// Its errors.
     pub stderr: Option<Reader>,
-    /// Takes the sizes of the client's terminal.
+    /// Receives terminal resizes.
     pub resize: Option<mpsc::UnboundedSender<TerminalSize>>,
-    /// How it ended. Waited for until all output has been read.
+    /// The exit status, awaited after all output has been read.
     pub exit: BoxFuture<'static, ExecExit>,
 }
 
-/// How a program ended.
+/// A process's exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExecExit {
-    /// By itself (0 is success), or by a signal (128 + number).
+    /// The exit code, or 128 plus the signal number.
     Code(i32),
-    /// It could not be run, or was lost; for people.
+    /// The process could not start or was lost. Holds a human-readable reason.
     Failed(String),
 }
 
-/// A node without containers: says so to everybody.
+/// An implementation without containers, which rejects every request.
 #[derive(Debug, Default)]
 pub struct NoPodStreams;
 

@@ -1,7 +1,6 @@
-//! Calls from the API to servers of others: webhooks of admission and conversion, and whatever else a `clientConfig` names.
+//! Webhook client interface: outbound calls to admission webhooks, conversion webhooks and other `clientConfig` targets.
 //!
-//! The pipeline says whom it wants to ask and how patient it is. How they are reached is handed in, like the time: on a
-//! machine it is [`HttpsClient`].
+//! The pipeline specifies the target and the limits. The transport is injected, like the clock; in production it is [`HttpsClient`].
 
 pub(crate) mod concurrency;
 mod https;
@@ -28,9 +27,9 @@ use crate::streams::Connection;
 pub use https::HttpsClient;
 pub(crate) use tls::connector;
 
-/// The way to servers of others.
+/// Transport for calls to third-party servers.
 pub trait WebhookClient: Send + Sync {
-    /// POSTs JSON over TLS, and gives the body of a successful answer. Dropping the future ends the call.
+    /// POSTs JSON over TLS and returns the body of a successful response. Dropping the future cancels the call.
     fn post<'a>(
         &'a self,
         callee: &'a WebhookTarget,
@@ -38,7 +37,7 @@ pub trait WebhookClient: Send + Sync {
         patience: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
 
-    /// The same for any request. Like a POST it may arrive twice, if a connection is closed under it.
+    /// Sends an arbitrary request. Like a POST, it may be delivered twice if the connection closes during the call.
     fn send<'a>(
         &'a self,
         _callee: &'a WebhookTarget,
@@ -48,7 +47,7 @@ pub trait WebhookClient: Send + Sync {
         Box::pin(async { Err(unreachable(NOBODY)) })
     }
 
-    /// A connection of the caller's own, inside TLS, within so much time. Nothing is said on it yet, and HTTP/2 was not offered.
+    /// Opens a dedicated TLS connection within the timeout. No data has been sent on it, and HTTP/2 is not offered.
     fn connect<'a>(
         &'a self,
         _callee: &'a WebhookTarget,
@@ -62,13 +61,12 @@ pub trait WebhookClient: Send + Sync {
 /// One request, for the path of its [`WebhookTarget`]. By default a GET of JSON.
 #[derive(Debug, Clone, Default)]
 pub struct WebhookRequest {
-    /// What is asked.
     pub method: Method,
-    /// Beside those that say JSON, or in their place.
+    /// Headers that extend or override the default JSON headers.
     pub headers: HeaderMap,
     /// May be empty.
     pub body: Bytes,
-    /// Of its connection.
+    /// TLS options for the connection.
     pub manners: TlsOptions,
     /// Follow redirects to `https` URLs, repeating the same request. Only for requests without credentials.
     pub follow_redirects: bool,
@@ -82,70 +80,67 @@ impl WebhookRequest {
     }
 }
 
-/// What is proven when a connection begins. By default, who the server is.
+/// TLS client options. The default verifies the server and sends no client certificate.
 #[derive(Debug, Clone, Default)]
 pub struct TlsOptions {
-    /// Who calls, for a server that asks.
+    /// Client certificate, sent if the server requests one.
     pub certificate: Option<Arc<CertifiedKey>>,
-    /// Whether the server's certificate is not looked at: `insecureSkipTLSVerify`.
+    /// Skips server certificate verification (`insecureSkipTLSVerify`).
     pub trusts_anybody: bool,
 }
 
-/// Who is called.
+/// The target of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookTarget {
-    /// Where they are.
     pub place: ServerLocation,
-    /// Who vouches for their certificate, in PEM; the public authorities if it is empty.
+    /// CA bundle in PEM. Empty selects the public CAs.
     pub authorities: Vec<u8>,
 }
 
-/// Where a server is.
+/// A server location: a Service or a URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerLocation {
-    /// In a ready pod of a Service. Its certificate is for `NAME.NAMESPACE.svc`.
+    /// A ready pod of a Service. Its certificate must be for `NAME.NAMESPACE.svc`.
     Service {
-        /// Of the Service.
         namespace: String,
-        /// Of the Service.
         name: String,
-        /// Of the Service, not of its pods.
+        /// The Service port, not the target port.
         port: u16,
-        /// With a slash in front.
+        /// URL path with a leading slash.
         path: String,
     },
-    /// Anywhere: `https://…`.
+    /// Any `https://…` URL.
     Url(String),
 }
 
-/// How much a call may cost.
+/// Time and size limits of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallLimits {
-    /// For all of it, from finding the server to the answer's last byte.
+    /// Total timeout, from resolving the server to the last response byte.
     pub time: Duration,
-    /// Nothing behind so many bytes of an answer is read.
+    /// Maximum response size.
     pub answer_bytes: usize,
 }
 
-/// Why a call gave no answer.
+/// A failed call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// Nobody was there, or not who should be.
+    /// The connection or server verification failed.
     #[error("failed to call webhook: {0}")]
     Unreachable(String),
-    /// Clients know this by Go's words.
+    /// Timeout. Clients recognize it by Go's wording.
     #[error("failed to call webhook: context deadline exceeded (no answer within {0:?})")]
     TooSlow(Duration),
-    /// More than [`CallLimits::answer_bytes`].
-    #[error("the answer has more than {0} bytes")]
+    /// The response exceeds [`CallLimits::answer_bytes`].
+    #[error("the response has more than {0} bytes")]
     TooLarge(usize),
-    /// The answer's status is none of success.
+    /// The response has a non-success status.
     #[error("the server answered with status {0}")]
     Refused(u16),
 }
 
 impl WebhookTarget {
-    /// Whom a `clientConfig` names that was validated.
+    /// Builds the target from a validated `clientConfig`.
     #[must_use]
     pub fn of(config: &Value) -> Self {
         let service = |field| str_at(config, &["service", field]);
@@ -164,13 +159,13 @@ impl WebhookTarget {
     }
 }
 
-const NOBODY: &str = "this server calls nobody";
+const NOBODY: &str = "outbound calls are disabled on this server";
 
 fn unreachable(why: impl std::fmt::Display) -> CallError {
     CallError::Unreachable(why.to_string())
 }
 
-/// A server that can reach nobody, as in the simulator.
+/// A transport that fails every call, as used in the simulator.
 #[derive(Debug, Default)]
 pub struct NoWebhookClient;
 

@@ -1,4 +1,4 @@
-//! The verbs on a store in memory.
+//! Tests of the API verbs on an in-memory store.
 
 use futures::executor::block_on;
 use futures::future::join_all;
@@ -91,7 +91,7 @@ fn told_of<T: std::fmt::Debug>(answer: Result<T, Status>) -> (u16, &'static str,
 }
 
 #[test]
-fn a_new_object_gets_what_the_server_gives() {
+fn create_sets_server_owned_fields() {
     block_on(async {
         let world = Fixture::new().await;
         let mut asked = deployment("d");
@@ -128,7 +128,7 @@ fn generated_names_are_unique() {
 }
 
 #[test]
-fn refusals_say_what_kubernetes_says() {
+fn error_messages_match_kubernetes() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -206,7 +206,7 @@ fn statuses_have_the_details_that_clients_read() {
 }
 
 #[test]
-fn unknown_fields_are_refused_warned_of_or_ignored() {
+fn unknown_fields_follow_field_validation_mode() {
     block_on(async {
         let world = Fixture::new().await;
         let target = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
@@ -240,7 +240,7 @@ fn unknown_fields_are_refused_warned_of_or_ignored() {
 }
 
 #[test]
-fn bodies_of_another_kind_are_refused() {
+fn body_of_another_kind_is_rejected() {
     block_on(async {
         let world = Fixture::new().await;
         let other = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "x", "namespace": "default"}});
@@ -255,7 +255,7 @@ fn bodies_of_another_kind_are_refused() {
 }
 
 #[test]
-fn spec_and_status_are_written_apart() {
+fn spec_and_status_are_written_separately() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
@@ -275,7 +275,7 @@ fn spec_and_status_are_written_apart() {
 }
 
 #[test]
-fn an_update_without_a_version_overwrites_unless_its_kind_needs_one() {
+fn unconditional_update_depends_on_the_kind() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -294,7 +294,7 @@ fn an_update_without_a_version_overwrites_unless_its_kind_needs_one() {
 }
 
 #[test]
-fn a_write_that_changes_nothing_is_not_written() {
+fn no_op_update_is_not_written() {
     block_on(async {
         let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -307,7 +307,7 @@ fn a_write_that_changes_nothing_is_not_written() {
 }
 
 #[test]
-fn dry_runs_answer_and_leave_no_trace() {
+fn dry_run_responds_without_writing() {
     block_on(async {
         let world = Fixture::new().await;
         let before = world.store.local().revision();
@@ -377,7 +377,7 @@ fn scale_is_a_view_of_the_replicas() {
 }
 
 #[test]
-fn pages_are_of_one_revision_until_it_is_forgotten() {
+fn pagination_is_consistent_until_compaction() {
     block_on(async {
         let world = Fixture::new().await;
         for name in ["a", "b", "c", "d", "e"] {
@@ -414,7 +414,7 @@ fn pages_are_of_one_revision_until_it_is_forgotten() {
 }
 
 #[test]
-fn lists_are_as_old_as_asked() {
+fn list_honours_resource_version_options() {
     block_on(async {
         let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("created");
@@ -478,7 +478,7 @@ fn selectors_choose_by_labels_and_fields() {
 }
 
 #[test]
-fn a_watch_tells_what_comes_into_its_selection_and_what_leaves_it() {
+fn watch_reports_objects_entering_and_leaving_the_selector() {
     block_on(async {
         let world = Fixture::new().await;
         let options = WatchOptions { label_selector: "l=1".to_owned(), ..WatchOptions::default() };
@@ -513,7 +513,7 @@ fn a_watch_tells_what_comes_into_its_selection_and_what_leaves_it() {
 }
 
 #[test]
-fn a_watch_list_ends_its_beginning_with_a_bookmark() {
+fn watch_list_ends_initial_events_with_a_bookmark() {
     block_on(async {
         let world = Fixture::new().await;
         let options = WatchOptions {
@@ -539,7 +539,7 @@ fn a_watch_list_ends_its_beginning_with_a_bookmark() {
 }
 
 #[test]
-fn a_watch_from_the_forgotten_past_says_so_first() {
+fn watch_from_compacted_revision_fails_in_its_first_event() {
     block_on(async {
         let world = Fixture::new().await;
         world.store.compact(world.store.local().revision());
@@ -552,7 +552,7 @@ fn a_watch_from_the_forgotten_past_says_so_first() {
 }
 
 #[test]
-fn nothing_is_created_in_a_namespace_that_goes() {
+fn create_fails_in_a_terminating_namespace() {
     block_on(async {
         let world = Fixture::new().await;
         world
@@ -585,7 +585,7 @@ fn nothing_is_created_in_a_namespace_that_goes() {
 }
 
 #[test]
-fn an_object_with_finalizers_goes_with_the_last_of_them() {
+fn object_is_removed_with_its_last_finalizer() {
     block_on(async {
         let world = Fixture::new().await;
         let mut held = config_map("c");
@@ -610,7 +610,7 @@ fn an_object_with_finalizers_goes_with_the_last_of_them() {
 }
 
 #[test]
-fn deletions_keep_to_their_preconditions() {
+fn delete_honours_preconditions() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -635,7 +635,7 @@ fn deletions_keep_to_their_preconditions() {
 }
 
 #[test]
-fn an_evicted_pod_is_deleted_with_its_grace() {
+fn eviction_uses_the_grace_period() {
     block_on(async {
         let world = Fixture::new().await;
         let mut wanted = pod("p");
@@ -671,7 +671,7 @@ fn an_evicted_pod_is_deleted_with_its_grace() {
 }
 
 #[test]
-fn a_collection_goes_one_by_one() {
+fn delete_collection_deletes_each_object() {
     block_on(async {
         let world = Fixture::new().await;
         for name in ["a", "b", "c"] {

@@ -1,4 +1,4 @@
-//! Every bug that can be planted does what it says: the sound pipeline passes where the unsound one fails.
+//! Tests that each injected bug breaks its property, and that the unmodified pipeline does not.
 #![cfg(feature = "planted-bugs")]
 
 use std::sync::Arc;
@@ -73,7 +73,7 @@ async fn holds(bug: Bug, world: &Fixture) -> bool {
             let mut quota = named("q");
             quota["spec"] = json!({"hard": {"configmaps": "1"}});
             world.create(resources::RESOURCE_QUOTAS, quota).await.expect("created");
-            // While one is being admitted, another server creates another: both were decided on the same view.
+            // Another server creates an object during admission, so both writes use the same view.
             let other = Arc::new(ConcurrentWriter {
                 pipeline: another_server(world),
                 done: AtomicBool::new(false),
@@ -102,7 +102,7 @@ fn another_server(world: &Fixture) -> Pipeline {
     Pipeline::new(store, clock, Arc::new(SystemIds), world.pipeline.config().clone())
 }
 
-/// Creates something the first time that something else is admitted.
+/// A plugin that creates an object during the first admission.
 struct ConcurrentWriter {
     pipeline: Pipeline,
     done: AtomicBool,
@@ -126,7 +126,7 @@ impl ValidatingPlugin for ConcurrentWriter {
 }
 
 #[test]
-fn planted_bugs_break_what_they_say_and_nothing_else_does() {
+fn each_injected_bug_breaks_its_property() {
     block_on(async {
         for &bug in Bug::ALL {
             let unsound =

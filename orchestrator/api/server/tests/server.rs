@@ -1,4 +1,4 @@
-//! The server over TLS, with a store on real files.
+//! Tests of the API server over TLS, with an on-disk store.
 
 use std::sync::Arc;
 
@@ -105,7 +105,7 @@ fn parsed(text: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_who_its_certificate_says() {
+async fn client_certificate_determines_the_user() {
     let server = server().await;
     let list = || request("GET", "/api/v1/namespaces", &[], "");
     let code = async |identity| {
@@ -127,7 +127,7 @@ async fn a_client_is_who_its_certificate_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn anybody_may_ask_whether_it_lives() {
+async fn health_endpoints_need_no_authentication() {
     let server = server().await;
     for (path, code) in [
         ("/livez", 200),
@@ -148,7 +148,7 @@ async fn anybody_may_ask_whether_it_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_administrator_may_be_taken_for_another() {
+async fn administrator_can_impersonate() {
     let server = server().await;
     let (code, _, text) = server.get(CONFIG_MAPS, &[("impersonate-user", "bob")]).await;
     assert_eq!(code, 403);
@@ -166,7 +166,7 @@ async fn an_administrator_may_be_taken_for_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn discovery_is_told_in_both_forms() {
+async fn discovery_is_served_in_both_formats() {
     let server = server().await;
     let aggregated = (
         "accept",
@@ -218,7 +218,7 @@ async fn discovery_is_told_in_both_forms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documents_let_kubectl_check_fields_on_the_server() {
+async fn openapi_enables_server_side_field_validation() {
     let server = server().await;
     let (_, _, index) = server.get("/openapi/v3", &[]).await;
     let index = parsed(&index);
@@ -245,7 +245,7 @@ async fn documents_let_kubectl_check_fields_on_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_and_answers_have_the_form_that_was_agreed() {
+async fn bodies_use_the_negotiated_media_types() {
     let server = server().await;
     let map = json!({"metadata": {"name": "c"}, "data": {"a": "yes"}});
     // No content type: JSON.
@@ -279,7 +279,7 @@ async fn bodies_and_answers_have_the_form_that_was_agreed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_have_rows_for_people() {
+async fn table_output_has_display_rows() {
     let server = server().await;
     let (_, _, text) = server.get("/api/v1/namespaces?limit=2", &[TABLE]).await;
     let table = parsed(&text);
@@ -324,7 +324,7 @@ async fn warnings_travel_in_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn verbs_go_where_the_path_leads() {
+async fn verbs_are_routed_by_path() {
     let server = server().await;
     server
         .create(CONFIG_MAPS, &json!({"metadata": {"name": "c"}, "data": {"a": "1", "b": "2"}}))
@@ -373,7 +373,7 @@ async fn verbs_go_where_the_path_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_streams_until_its_time_is_over() {
+async fn watch_streams_until_its_timeout() {
     let server = server().await;
     let path = format!(
         "{CONFIG_MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=2"
@@ -425,7 +425,7 @@ async fn watches_end_when_the_server_closes() {
     while lines.next().await.is_some() {}
 }
 
-/// Containers in which `echo` answers with its input, `fail` ends with 7, and everything else cannot be run.
+/// Fake containers: `echo` echoes stdin, `fail` exits with 7, and other commands fail to start.
 struct FakePodStreams;
 
 impl PodStreams for FakePodStreams {
@@ -515,7 +515,7 @@ async fn create_pod(server: &TestServer) {
     server.create("/api/v1/namespaces/default/pods", &pod).await;
 }
 
-/// Runs a program and gives what came on each channel, and the code of the close.
+/// Runs a command and returns each channel's output and the close code.
 async fn run(
     server: &TestServer,
     query: &str,
@@ -552,7 +552,7 @@ async fn run(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_gets_its_input_and_gives_its_output() {
+async fn exec_relays_stdin_and_stdout() {
     let server = with_pod().await;
     let big = [&[0_u8][..], &vec![b'x'; 100_000]].concat();
     let input: [&[u8]; 4] = [b"\0hello ", &[4, b'{', b'}'], &big, &[255, 0]];
@@ -566,7 +566,7 @@ async fn a_program_gets_its_input_and_gives_its_output() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_fails_says_with_which_code() {
+async fn exec_reports_the_exit_code() {
     let server = with_pod().await;
     let (_, ending, _) = run(&server, "command=fail&stdout=true", "v4.channel.k8s.io", &[]).await;
     assert_eq!(
@@ -584,7 +584,7 @@ async fn a_program_that_fails_says_with_which_code() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_are_refused_with_a_reason() {
+async fn rejected_streams_report_a_reason() {
     let server = with_pod().await;
     let pod = "/api/v1/namespaces/default/pods/p";
     for (path, code, message) in [
@@ -623,7 +623,7 @@ async fn streams_are_refused_with_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logs_are_asked_for_as_the_client_wants_them() {
+async fn log_options_are_passed_to_the_node() {
     let server = with_pod().await;
     let log = "/api/v1/namespaces/default/pods/p/log";
     let (code, headers, text) = server.get(&format!("{log}?tailLines=3&timestamps=true&previous=true&limitBytes=9&sinceTime=2026-11-21T10:00:00Z"), &[]).await;

@@ -1,14 +1,13 @@
-//! Derives the schema of the served kinds from k8s-openapi, so that nothing of it is copied into the repository.
+//! Build script that derives the schemas of the served kinds from k8s-openapi, so that they are not copied into the repository.
 //!
-//! Two files are made, both packed by zlib, which is built quickly: `structure.zz` (what fields there are and what shape each
-//! has: needed to decode every request, so small and quick to read) and `definitions.zz` (JSON with descriptions: needed for
-//! OpenAPI documents only).
+//! It generates two files, compressed with zlib because that crate compiles quickly. `structure.zz` lists the fields and their shapes; it
+//! is needed to decode every request, so it is small and fast to parse. `definitions.zz` is JSON with descriptions, needed only for OpenAPI
+//! documents.
 //!
-//! The structure is text, one line per type (`io.k8s.api.apps.v1.DeploymentSpec`), each followed by a line per field: a
-//! space, the name, a space, the shape. Shapes are one letter (see `shape`), `[` before that of a list's items, `{` before
-//! that of a map's values, or `@` and a type's name (`?`: that or a boolean, `|`: that or a list).
-//! Where a field has a number in protobuf, a space and that of
-//! `protobuf.txt` follow (`protobuf.awk` says how this file is made, and what it means).
+//! The structure file has one line per type (`io.k8s.api.apps.v1.DeploymentSpec`), followed by one line per field: a space, the name, a
+//! space and the shape. A shape is one letter (see `shape`), `[` plus the item shape of a list, `{` plus the value shape of a map, or `@`
+//! plus a type name (`?` for that type or a boolean, `|` for that type or a list). A field with a protobuf number is followed by a space
+//! and its entry from `protobuf.txt`. `protobuf.awk` documents that file and how to generate it.
 
 mod podium_kinds;
 
@@ -44,7 +43,7 @@ fn write(folder: &Path, name: &str, bytes: &[u8]) {
     fs::write(folder.join(name), compressed).expect("OUT_DIR is writable");
 }
 
-/// Reads the list of kinds for the types of their schema.
+/// Extracts the schema types from the list of kinds.
 macro_rules! kinds {
     (
         travelling { $($travelling:ty;)* }
@@ -56,7 +55,7 @@ macro_rules! kinds {
         use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
         use k8s_openapi::apimachinery::pkg::apis::meta;
 
-        /// Adds the schema of all of them.
+        /// Adds the schemas of all listed types.
         pub(crate) fn add(generator: &mut k8s_openapi::schemars::SchemaGenerator) {
             $(generator.subschema_for::<$travelling>();)*
             $($($($(generator.subschema_for::<$schema>();)+)?)*)*
@@ -67,7 +66,7 @@ macro_rules! kinds {
 #[path = "../src/kinds.rs"]
 mod kinds;
 
-/// The JSON schema of every kind and of all they refer to, by definition name.
+/// The JSON schemas of all kinds and of the types that they reference, by definition name.
 fn definitions() -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::draft2020_12());
     kinds::add(&mut generator);
@@ -77,7 +76,7 @@ fn definitions() -> BTreeMap<String, Value> {
     definitions
 }
 
-/// What the schema of a custom kind has in several forms is anything to clients, and the mark of a status is an object without fields.
+/// Publishes the union types in a CRD schema as untyped values, and the status subresource marker as an object without fields.
 fn settle_schemas(definitions: &mut BTreeMap<String, Value>) {
     for (name, schema) in definitions {
         let Some(name) = name.strip_prefix(EXTENSIONS) else { continue };
@@ -100,9 +99,9 @@ fn structure(definitions: &BTreeMap<String, Value>) -> String {
         for (field, schema) in properties {
             let shape = shape(schema, definitions);
             let number = messages.get(name.as_str()).and_then(|fields| fields.get(field.as_str()));
-            // What an object is stands in the envelope of its message.
+            // In protobuf, apiVersion and kind are in the envelope.
             let named = ["apiVersion", "kind"].contains(&field.as_str());
-            // Fields that hold types of alpha versions are refused, whatever is in them.
+            // Fields with alpha types are rejected regardless of their content.
             let is_alpha = name.contains(".v1alpha");
             assert!(
                 number.is_some() || named || is_alpha || !name.starts_with("io.k8s.api"),
@@ -115,7 +114,7 @@ fn structure(definitions: &BTreeMap<String, Value>) -> String {
     text
 }
 
-/// The numbers of fields in protobuf, by type and name.
+/// Protobuf field numbers, by type and field name.
 fn messages() -> BTreeMap<&'static str, BTreeMap<&'static str, &'static str>> {
     let mut messages = BTreeMap::<_, BTreeMap<_, _>>::new();
     let mut message = "";
@@ -147,7 +146,7 @@ fn shape(schema: &Value, definitions: &BTreeMap<String, Value>) -> String {
             Some(values) => format!("{{{}", shape(values, definitions)),
             None => "*".to_owned(),
         },
-        _ => panic!("a shape that the schema module does not know: {schema}"),
+        _ => panic!("the schema module does not support this shape: {schema}"),
     }
 }
 

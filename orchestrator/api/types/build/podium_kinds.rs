@@ -1,4 +1,4 @@
-//! The schemas of our own kinds and of metrics, in the form in which k8s-openapi gives the others.
+//! OpenAPI schemas of the podium.dev and metrics kinds, in the format that k8s-openapi uses for the other kinds.
 
 mod access;
 mod allotment;
@@ -22,7 +22,7 @@ const QUANTITY: &str = "#/$defs/io.k8s.apimachinery.pkg.api.resource.Quantity";
 const NODE_ADDRESS: &str = "#/$defs/io.k8s.api.core.v1.NodeAddress";
 const TIME: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.Time";
 
-/// By the name of their definition.
+/// The schemas, by definition name.
 pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
     let all = [
         ("Machine", machine()),
@@ -69,27 +69,33 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
 fn metrics() -> [(String, Value); 3] {
     let usage = json!({
         "type": "object", "additionalProperties": {"$ref": QUANTITY},
-        "description": "Processors on average over the window, and the memory that cannot be taken away at its end.",
+        "description": "Average CPU usage over the window, and the memory working set at its end.",
     });
     let measured = |what: &str, field: &str, schema: &Value| {
         let fields = json!({
             "apiVersion": text("The version of this representation: metrics.k8s.io/v1beta1."),
             "kind": text(&format!("The kind of this object: {what}Metrics.")),
             "metadata": {"$ref": METADATA, "description": format!("The name and the labels of the {what}.")},
-            "timestamp": {"$ref": TIME, "description": "When it was measured."},
-            "window": text("For how long before that."),
+            "timestamp": {"$ref": TIME, "description": "Time of the measurement."},
+            "window": text("Length of the measurement window, which ends at the timestamp."),
             field: schema,
         });
-        let description = format!("{what}Metrics is what a {what} uses now.");
+        let description = format!("{what}Metrics is the current resource usage of a {what}.");
         (format!("{METRICS}.{what}Metrics"), object(&description, &fields))
     };
     let container = format!("{METRICS}.ContainerMetrics");
-    let containers = list(&json!({"$ref": format!("#/$defs/{container}")}), "Those that run.");
-    let fields = json!({"name": text("Its name in the pod."), "usage": usage});
+    let containers = list(
+        &json!({"$ref": format!("#/$defs/{container}")}),
+        "Metrics of the running containers.",
+    );
+    let fields = json!({"name": text("Name of the container."), "usage": usage});
     [
         measured("Node", "usage", &usage),
         measured("Pod", "containers", &containers),
-        (container, object("ContainerMetrics is what a container uses now.", &fields)),
+        (
+            container,
+            object("ContainerMetrics is the current resource usage of a container.", &fields),
+        ),
     ]
 }
 
@@ -97,7 +103,7 @@ fn object(description: &str, properties: &Value) -> Value {
     json!({"description": description, "type": "object", "properties": properties})
 }
 
-/// An object with a path.
+/// The schema of a top-level kind with a spec and a status.
 fn kind(name: &str, description: &str, of_name: &str, parts: [&str; 2]) -> Value {
     let [spec, status] = parts;
     object(
@@ -128,18 +134,19 @@ fn list(items: &Value, description: &str) -> Value {
     json!({"type": "array", "items": items, "description": description})
 }
 
-/// One of the definitions here.
+/// A reference to a podium.dev schema definition.
 fn own(name: &str, description: &str) -> Value {
     json!({"$ref": format!("#/$defs/dev.podium.v1.{name}"), "description": description})
 }
 
 fn person() -> Value {
     object(
-        "Person is somebody who may speak to the API, with a certificate that counts as long as the Person is there. What they may do, bindings of roles say.",
+        "Person is an API user whose client certificate is accepted as long as the Person exists. Permissions come \
+         from RBAC role bindings.",
         &json!({
             "apiVersion": text("The version of this representation: podium.dev/v1."),
             "kind": text("The kind of this object: Person."),
-            "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is that of the user."},
+            "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is the username."},
         }),
     )
 }
@@ -147,69 +154,73 @@ fn person() -> Value {
 fn machine() -> Value {
     kind(
         "Machine",
-        "Machine is a computer of the cluster: how others reach it, and what it reports about itself. Its Node has the same name.",
+        "Machine is a host in the cluster, with its connection details and self-reported status. Its Node has the same name.",
         "that of the machine's Node",
-        ["How other machines reach this one.", "What the machine reports about itself. Read-only."],
+        [
+            "Connection details and desired state of the machine.",
+            "Status reported by the machine. Read-only.",
+        ],
     )
 }
 
 fn machine_spec() -> Value {
     object(
-        "MachineSpec says how other machines reach this one, and what an administrator or the cluster wants of it.",
+        "MachineSpec holds a machine's connection details and the desired state set by an administrator or the cluster.",
         &json!({
-            "identityKey": text("The public half of its identity key (SubjectPublicKeyInfo in DER, base64): who proves it is this machine."),
-            "publicKey": text("The public key of the machine's overlay link (WireGuard, base64)."),
-            "endpoint": text("The address:port at which its overlay link receives."),
-            "pathMTU": number("int32", "The largest packet that passes between it and other machines, while that is less than its link claims."),
-            "podCIDRs": list(&json!({"type": "string"}), "The ranges of pod addresses that are on this machine."),
-            "voting": text("Whether it may vote in the store: Preferred, Allowed, Reserve, Denied or Expelled. No machine writes this itself."),
-            "os": own("OsOrder", "Which version of Podium the machine should run. The cluster writes it, as its ClusterUpgrade says."),
-            "newcomer": own("Newcomer", "How the machine came, if the cluster has booted it over the network."),
+            "identityKey": text("Public identity key (SubjectPublicKeyInfo in DER, base64). The holder of the private key authenticates \
+             as this machine."),
+            "publicKey": text("WireGuard public key of the machine's overlay interface (base64)."),
+            "endpoint": text("The address:port on which the overlay interface listens."),
+            "pathMTU": number("int32", "Path MTU to other machines. Set only while it is below the interface's MTU."),
+            "podCIDRs": list(&json!({"type": "string"}), "Pod CIDRs assigned to this machine."),
+            "voting": text("Eligibility as a Raft voter: Preferred, Allowed, Reserve, Denied or Expelled. A machine never sets this itself."),
+            "os": own("OsOrder", "Desired Podium version. The cluster sets it from the ClusterUpgrade."),
+            "newcomer": own("Newcomer", "Provisioning details, if the cluster booted this machine over the network."),
         }),
     )
 }
 
 fn newcomer() -> Value {
     object(
-        "Newcomer is a blank machine that the cluster has booted over the network.",
+        "Newcomer describes an unprovisioned machine that the cluster has booted over the network.",
         &json!({
-            "address": text("Where it waits."),
-            "fingerprint": text("The fingerprint of the key that it has until it is switched off. Its console shows the same."),
-            "hardware": text("What it says it is made of."),
-            "approved": flag("Whether it shall be given the cluster's secrets, install itself and join. Holds for this fingerprint alone."),
-            "refusal": text("Why it did not install itself, if it was approved before."),
+            "address": text("Address at which the machine waits for approval."),
+            "fingerprint": text("Fingerprint of the machine's temporary key, which lasts until power-off. The console shows the same fingerprint."),
+            "hardware": text("Hardware description reported by the machine."),
+            "approved": flag("Whether the machine may receive the cluster's secrets, install and join. Applies only to this fingerprint."),
+            "refusal": text("Reason why installation failed after an earlier approval."),
         }),
     )
 }
 
 fn machine_status() -> Value {
     object(
-        "MachineStatus is what a machine reports about itself.",
+        "MachineStatus is the status that a machine reports.",
         &json!({
             "addresses": list(&json!({"$ref": NODE_ADDRESS}), "The machine's own addresses, the preferred one first."),
-            "bootID": text("Changes with every boot."),
+            "bootID": text("Identifier that changes with every boot."),
             "bootedAt": {"$ref": TIME, "description": "When the machine booted, by its own clock."},
-            "version": text("The version of Podium that it runs."),
-            "kernel": text("The release of its kernel."),
-            "architecture": text("Its processor architecture, such as amd64."),
-            "voter": flag("Whether it votes in the store."),
-            "phases": list(&json!({"$ref": "#/$defs/dev.podium.v1.BootPhase"}), "The phases of its last boot, in order."),
-            "room": list(&own("Room", "Of one disk."), "What is left for new volumes of the class local."),
-            "storeKey": own("StoreKey", "With what its log and snapshots are encrypted, if it has some and they are."),
-            "os": own("OsStatus", "What the machine's two slots hold, and how far it is with the version that it should run."),
-            "conditions": list(&json!({"$ref": CONDITION}), "Ready and others."),
+            "version": text("Running Podium version."),
+            "kernel": text("Kernel release."),
+            "architecture": text("CPU architecture, such as amd64."),
+            "voter": flag("Whether the machine is a Raft voter."),
+            "phases": list(&json!({"$ref": "#/$defs/dev.podium.v1.BootPhase"}), "Phases of the last boot, in order."),
+            "room": list(&own("Room", "Free capacity of one disk."), "Free capacity for new volumes of the StorageClass local."),
+            "storeKey": own("StoreKey", "Key that encrypts the machine's Raft log and snapshots, if it has them and they are encrypted."),
+            "os": own("OsStatus", "Contents of the machine's two boot slots, and its upgrade progress."),
+            "conditions": list(&json!({"$ref": CONDITION}), "Conditions of the machine, including Ready."),
         }),
     )
 }
 
 fn store_key() -> Value {
     object(
-        "StoreKey is the key of one machine's copy of the store.",
+        "StoreKey describes the encryption key of one machine's replica of the store.",
         &json!({
-            "number": number("int64", "Each is higher than the one before. The annotation podium.dev/store-key asks for a higher one."),
-            "madeAt": {"$ref": TIME, "description": "When it was made."},
-            "rotating": flag("Whether the one before it is still on the disk, or files that are in the clear."),
-            "sealed": flag("Whether it lies on an encrypted STATE. If not, who has the disk has the key."),
+            "number": number("int64", "Key number, which increases with each rotation. The annotation podium.dev/store-key requests a higher one."),
+            "madeAt": {"$ref": TIME, "description": "Time at which the key was generated."},
+            "rotating": flag("Whether the previous key or unencrypted files are still on disk."),
+            "sealed": flag("Whether the key is on an encrypted STATE partition. Otherwise anyone with the disk can read the key."),
         }),
     )
 }
@@ -218,8 +229,8 @@ fn boot_phase() -> Value {
     let mut phase = object(
         "BootPhase is one step of a boot.",
         &json!({
-            "name": text("What the step did."),
-            "durationMilliseconds": number("int64", "How long it took."),
+            "name": text("Name of the step."),
+            "durationMilliseconds": number("int64", "Duration of the step in milliseconds."),
         }),
     );
     phase["required"] = json!(["name", "durationMilliseconds"]);
@@ -228,24 +239,24 @@ fn boot_phase() -> Value {
 
 fn os_order() -> Value {
     object(
-        "OsOrder says which version a machine should have, and whether it is to boot it.",
+        "OsOrder is a machine's desired OS version, and whether to boot it.",
         &json!({
             "version": text("The version, such as 0.2.0."),
-            "image": own("OsImage", "Its image."),
-            "boot": flag("Whether to boot it. Otherwise it is to be ready in the machine's other slot."),
-            "generation": number("int64", "Of the ClusterUpgrade. A version that has failed is tried again only under another one."),
+            "image": own("OsImage", "OS image of this version."),
+            "boot": flag("Whether to boot the version. Otherwise it is only staged in the inactive boot slot."),
+            "generation": number("int64", "Generation of the ClusterUpgrade. A failed version is retried only under a new generation."),
         }),
     )
 }
 
 fn os_image() -> Value {
     object(
-        "OsImage is an image of the operating system, and where it is to be had; without a place, from machines that have it.",
+        "OsImage identifies an OS image and its location. Without a location, it is fetched from machines that have it.",
         &json!({
-            "digest": text("What the file is: sha256: and its digest."),
+            "digest": text("Digest of the image file, prefixed with sha256:."),
             "signature": text("An Ed25519 signature (base64) of the line 'podium os image ' and the digest."),
-            "url": text("Where the file is, by https."),
-            "reference": text("Where it is in a registry: an artifact whose only layer is the file."),
+            "url": text("HTTPS URL of the image file."),
+            "reference": text("Registry reference of an artifact whose only layer is the image file."),
         }),
     )
 }
@@ -255,32 +266,32 @@ fn os_release() -> Value {
         "OsRelease is a version of Podium.",
         &json!({
             "version": text("The version, such as 0.2.0."),
-            "image": own("OsImage", "Its image."),
+            "image": own("OsImage", "OS image of this version."),
         }),
     )
 }
 
 fn os_status() -> Value {
     object(
-        "OsStatus says what a machine's two slots hold, and how far it is with the version that it should run.",
+        "OsStatus reports the contents of a machine's two boot slots and its upgrade progress.",
         &json!({
-            "running": own("OsSlot", "What the machine runs."),
-            "other": own("OsSlot", "What is in the other slot."),
-            "generation": number("int64", "Which order the rest is about; 0 for none."),
+            "running": own("OsSlot", "Image in the active slot."),
+            "other": own("OsSlot", "Image in the inactive slot."),
+            "generation": number("int64", "Generation of spec.os that the other fields refer to; 0 for none."),
             "phase": text("Idle, Fetching, Refused, Staged, Booting, Trying, Running or FellBack."),
-            "message": text("What is waited for, or why it failed."),
-            "refusals": list(&json!({"$ref": "#/$defs/dev.podium.v1.OsRefusal"}), "Why the machine does not take the image."),
+            "message": text("The step that is being waited for, or the cause of the failure."),
+            "refusals": list(&json!({"$ref": "#/$defs/dev.podium.v1.OsRefusal"}), "Reasons why the machine rejects the image."),
         }),
     )
 }
 
 fn os_slot() -> Value {
     object(
-        "OsSlot is an image on a machine.",
+        "OsSlot describes the image in one boot slot.",
         &json!({
             "version": text("The version, such as 0.2.0."),
-            "digest": text("What the file is: sha256: and its digest."),
-            "blessed": flag("Whether it has served on this machine."),
+            "digest": text("Digest of the image file, prefixed with sha256:."),
+            "blessed": flag("Whether the image has passed boot assessment on this machine."),
         }),
     )
 }
@@ -289,9 +300,9 @@ fn os_refusal() -> Value {
     object(
         "OsRefusal is a check that an image has failed.",
         &json!({
-            "check": text("Which check, in one word."),
-            "found": text("What it has found."),
-            "advice": text("What to do about it."),
+            "check": text("One-word name of the check."),
+            "found": text("Problem that the check found."),
+            "advice": text("Suggested remedy."),
         }),
     )
 }
@@ -299,36 +310,37 @@ fn os_refusal() -> Value {
 fn cluster_upgrade() -> Value {
     kind(
         "ClusterUpgrade",
-        "ClusterUpgrade says which version of Podium all machines are to run. There is one; to go back, it names the version before.",
+        "ClusterUpgrade is a singleton that sets the Podium version for all machines. To roll back, set it to the \
+         previous version.",
         "cluster",
-        ["Which version is wanted.", "How far that is. Read-only."],
+        ["Desired version.", "Upgrade progress. Read-only."],
     )
 }
 
 fn cluster_upgrade_spec() -> Value {
     object(
-        "ClusterUpgradeSpec says which version is wanted, and how machines get to it.",
+        "ClusterUpgradeSpec sets the desired version and the rollout options.",
         &json!({
             "version": text("The version, such as 0.2.0."),
-            "image": own("OsImage", "Its image."),
-            "apply": flag("Whether machines are to boot it. Otherwise it is only to be ready on all of them. Default: true."),
-            "maxUnavailable": number("int32", "How many machines may be away at once; of the voters always one. Default: 1."),
-            "channel": own("OsChannel", "Where the cluster looks for new versions by itself."),
+            "image": own("OsImage", "OS image of this version."),
+            "apply": flag("Whether machines boot the version. Otherwise it is only staged on all of them. Default: true."),
+            "maxUnavailable": number("int32", "Maximum number of machines that may be unavailable at once. Voters are always upgraded one at a time. Default: 1."),
+            "channel": own("OsChannel", "Release channel that the cluster checks for new versions automatically."),
         }),
     )
 }
 
 fn cluster_upgrade_status() -> Value {
     object(
-        "ClusterUpgradeStatus says how far an upgrade is.",
+        "ClusterUpgradeStatus reports the progress of an upgrade.",
         &json!({
-            "observedGeneration": number("int64", "Which generation of the spec the rest is about."),
-            "before": own("OsRelease", "What most machines ran when this generation was first seen: where they go back to."),
-            "failed": own("OsFailure", "The machine on which the version did not work. All return then."),
-            "firstAt": {"$ref": TIME, "description": "When the first machine had served with the version."},
-            "machines": number("int32", "How many machines there are."),
-            "updated": number("int32", "How many of them run the version, and have served with it."),
-            "waitsFor": list(&json!({"type": "string"}), "What keeps the upgrade from going on."),
+            "observedGeneration": number("int64", "Generation of the spec that this status refers to."),
+            "before": own("OsRelease", "Rollback target: the version that most machines ran when this generation was first observed."),
+            "failed": own("OsFailure", "The machine on which the version failed. All machines then roll back."),
+            "firstAt": {"$ref": TIME, "description": "Time at which the first machine passed boot assessment with the version."},
+            "machines": number("int32", "Total number of machines."),
+            "updated": number("int32", "Number of machines that run the version and have passed boot assessment."),
+            "waitsFor": list(&json!({"type": "string"}), "Blockers that the upgrade is waiting for."),
             "conditions": list(&json!({"$ref": CONDITION}), "Progressing, Done and Failed."),
         }),
     )
@@ -336,87 +348,87 @@ fn cluster_upgrade_status() -> Value {
 
 fn os_channel() -> Value {
     object(
-        "OsChannel is where new versions are announced, and how they are taken.",
+        "OsChannel configures a release channel and the automatic rollout of its versions.",
         &json!({
-            "url": text("Where the signed file is that names the newest version, by https."),
-            "waitHours": number("int32", "How long the first machine runs a version before the others get it. Default: 24."),
-            "windows": list(&json!({"$ref": "#/$defs/dev.podium.v1.OsWindow"}), "When machines may reboot; at any time if there are none."),
+            "url": text("HTTPS URL of the signed file that names the latest version."),
+            "waitHours": number("int32", "Hours that the first machine runs a version before the others are upgraded. Default: 24."),
+            "windows": list(&json!({"$ref": "#/$defs/dev.podium.v1.OsWindow"}), "Maintenance windows in which machines may reboot. Empty means any time."),
         }),
     )
 }
 
 fn os_window() -> Value {
     object(
-        "OsWindow is hours of a week, in UTC.",
+        "OsWindow is a weekly maintenance window, in UTC.",
         &json!({
-            "days": list(&json!({"type": "string"}), "The days on which it begins, such as Sat. Every day if there are none."),
-            "from": text("When it begins, such as 02:00."),
-            "to": text("When it ends, such as 05:00; on the next day if that is no later than it begins."),
+            "days": list(&json!({"type": "string"}), "Days on which the window starts, such as Sat. Empty means every day."),
+            "from": text("Start time, such as 02:00."),
+            "to": text("End time, such as 05:00. A time that is not after the start refers to the next day."),
         }),
     )
 }
 
 fn os_failure() -> Value {
     object(
-        "OsFailure says where a version did not work.",
+        "OsFailure identifies the machine on which a version failed.",
         &json!({
-            "machine": text("The machine."),
-            "reason": text("Why, in the machine's words."),
+            "machine": text("Name of the machine."),
+            "reason": text("Cause reported by the machine."),
         }),
     )
 }
 
 fn scheduler_profile() -> Value {
     object(
-        "SchedulerProfile says how the cluster's scheduler places the pods that have its name as their schedulerName.",
+        "SchedulerProfile configures the built-in scheduler for pods whose schedulerName is the profile's name.",
         &json!({
             "apiVersion": text("The version of this representation: podium.dev/v1."),
             "kind": text("The kind of this object: SchedulerProfile."),
             "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is the schedulerName."},
-            "spec": own("SchedulerProfileSpec", "How pods are placed."),
+            "spec": own("SchedulerProfileSpec", "Scheduling configuration."),
         }),
     )
 }
 
 fn scheduler_profile_spec() -> Value {
     object(
-        "SchedulerProfileSpec says which of the nodes that fit is the best, and who else is asked.",
+        "SchedulerProfileSpec configures node scoring and scheduler extenders.",
         &json!({
             "strategy": text("LeastAllocated prefers empty nodes and spreads workloads; MostAllocated fills nodes. Default: LeastAllocated."),
-            "weights": own("SchedulerWeights", "How much each part of a node's score counts."),
-            "extenders": list(&json!({"$ref": "#/$defs/dev.podium.v1.Extender"}), "Servers that are asked about each pod, in this order."),
+            "weights": own("SchedulerWeights", "Weights of the components of a node's score."),
+            "extenders": list(&json!({"$ref": "#/$defs/dev.podium.v1.Extender"}), "Scheduler extenders, called in this order for each pod."),
         }),
     )
 }
 
 fn scheduler_weights() -> Value {
     object(
-        "SchedulerWeights says how much each part of a node's score counts, from 0 to 100.",
+        "SchedulerWeights sets the weight of each component of a node's score, from 0 to 100.",
         &json!({
-            "taints": number("int32", "That the node has no PreferNoSchedule taint against the pod. Default: 3."),
-            "nodeAffinity": number("int32", "What the pod prefers of nodes. Default: 2."),
-            "podAffinity": number("int32", "Which pods it prefers to be near, or far from. Default: 3."),
-            "spread": number("int32", "That few pods like it are there. Default: 2."),
-            "resources": number("int32", "How empty the node is, or how full. Default: 1."),
-            "images": number("int32", "That the node has its images; counts a tenth of the others. Default: 1."),
+            "taints": number("int32", "Weight of having no untolerated PreferNoSchedule taint. Default: 3."),
+            "nodeAffinity": number("int32", "Weight of preferred node affinity. Default: 2."),
+            "podAffinity": number("int32", "Weight of preferred pod affinity and anti-affinity. Default: 3."),
+            "spread": number("int32", "Weight of spreading similar pods. Default: 2."),
+            "resources": number("int32", "Weight of the node's resource allocation. Default: 1."),
+            "images": number("int32", "Weight of image locality, scaled to a tenth of the other components. Default: 1."),
         }),
     )
 }
 
 fn extender() -> Value {
     object(
-        "Extender is a server that speaks the protocol of Kubernetes' scheduler extenders.",
+        "Extender is a server that implements the Kubernetes scheduler extender protocol.",
         &json!({
-            "name": text("What it is called in messages."),
-            "clientConfig": {"$ref": CLIENT_CONFIG, "description": "Where it is. A verb is added to the path."},
-            "filterVerb": text("Where it says which nodes will do; it is not asked that without."),
-            "prioritizeVerb": text("Where it gives nodes from 0 to 10 points; it is not asked that without."),
-            "bindVerb": text("Where it is told to bind the pod itself. One extender of a profile may have this."),
-            "weight": number("int32", "How much its points count, from 1 to 100. Default: 1."),
-            "ignorable": flag("Whether pods are placed without its filter when that fails."),
-            "nodeCacheCapable": flag("Whether it is sent the names of nodes instead of the Nodes."),
-            "managedResources": list(&json!({"$ref": "#/$defs/dev.podium.v1.ExtenderResource"}), "It is asked only about pods that request one of these; about all if there are none."),
-            "httpTimeout": text("How long one call may take, 30s at most. Default: 5s."),
+            "name": text("Name of the extender in messages."),
+            "clientConfig": {"$ref": CLIENT_CONFIG, "description": "Connection settings of the extender. The verb is appended to the path."},
+            "filterVerb": text("Verb of the call that filters nodes. If empty, the call is skipped."),
+            "prioritizeVerb": text("Verb of the call that scores nodes from 0 to 10. If empty, the call is skipped."),
+            "bindVerb": text("Verb of the call that delegates pod binding to the extender. At most one extender per profile may set it."),
+            "weight": number("int32", "Weight of the extender's scores, from 1 to 100. Default: 1."),
+            "ignorable": flag("Whether scheduling continues without the extender's filter when the call fails."),
+            "nodeCacheCapable": flag("Whether the extender receives node names instead of Node objects."),
+            "managedResources": list(&json!({"$ref": "#/$defs/dev.podium.v1.ExtenderResource"}), "The extender is called only for pods that request one of these resources. Empty means all pods."),
+            "httpTimeout": text("Timeout of one call, at most 30s. Default: 5s."),
         }),
     )
 }
@@ -425,8 +437,8 @@ fn extender_resource() -> Value {
     object(
         "ExtenderResource is an extended resource that an extender manages.",
         &json!({
-            "name": text("Such as example.com/gpu."),
-            "ignoredByScheduler": flag("Whether the scheduler leaves it to the extender to see that a node has enough of it."),
+            "name": text("Resource name, such as example.com/gpu."),
+            "ignoredByScheduler": flag("Whether the scheduler leaves the capacity check for this resource to the extender."),
         }),
     )
 }

@@ -1,35 +1,33 @@
-//! Which endpoints of a Service get the connections that begin at a node, or come in by it.
+//! Service endpoint selection for connections that originate on or enter through a node, as in kube-proxy.
 //!
-//! One answer for the node, which tells it to its kernel, and for `podium path`, which tells it to people. Traffic policies are
-//! KEP-2086, endpoints that end KEP-1669, hints KEP-4444 and KEP-3015.
+//! Shared by the node, which programs the kernel, and by `podium path`, which explains the result. Implements traffic policies (KEP-2086),
+//! terminating endpoints (KEP-1669) and topology hints (KEP-4444, KEP-3015).
 
 use std::net::IpAddr;
 
 use crate::k8s::api::core::v1::ServicePort;
 use crate::k8s::api::discovery::v1::{Endpoint, EndpointSlice};
 
-/// The label by which a slice names its Service.
+/// The label that links an EndpointSlice to its Service.
 pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-/// The label by which a node names its zone.
+/// The label that holds a node's zone.
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The node that chooses.
+/// The node for which endpoints are selected.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeTopology<'a> {
-    /// Its name.
     pub node: &'a str,
-    /// Its zone, if it says one.
     pub zone: Option<&'a str>,
 }
 
-/// An address and port behind a port of a Service.
+/// An endpoint address and port for one Service port.
 #[derive(Debug, Clone, Copy)]
 pub struct Backend<'a> {
-    /// A pod's, or whatever the slice's writer meant.
+    /// A pod IP, or any other address listed in the EndpointSlice.
     pub address: IpAddr,
-    /// The port there.
+    /// The target port.
     pub port: u16,
-    /// What its slice says of it.
+    /// The entry in the EndpointSlice.
     pub endpoint: &'a Endpoint,
 }
 
@@ -40,7 +38,7 @@ impl Backend<'_> {
         self.endpoint.conditions.as_ref().and_then(|it| it.ready).unwrap_or(true)
     }
 
-    /// Whether it is on this node.
+    /// Whether the endpoint is on `node`.
     #[must_use]
     pub fn is_on(&self, node: &str) -> bool {
         self.endpoint.node_name.as_deref() == Some(node)
@@ -62,20 +60,20 @@ impl Backend<'_> {
     }
 }
 
-/// Why it is these, and not the others.
+/// The rule that selected the endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SelectionReason {
-    /// They are ready.
+    /// All ready endpoints.
     Ready,
-    /// They are ready, and meant for this node.
+    /// Ready endpoints with a hint for this node.
     SameNode,
-    /// They are ready, and meant for this node's zone.
+    /// Ready endpoints with a hint for this node's zone.
     SameZone,
-    /// None is ready; these are ending, and still serve.
+    /// Terminating endpoints that are still serving, because none is ready.
     Ending,
 }
 
-/// Everything of one family of addresses that is behind a port, ready or not.
+/// Returns all endpoints of one IP family for a Service port, ready or not.
 pub fn behind<'a>(
     slices: impl Iterator<Item = &'a EndpointSlice>,
     port: &ServicePort,
@@ -98,7 +96,7 @@ pub fn behind<'a>(
     all
 }
 
-/// Those that get connections under a traffic policy, which is `Local` or anything else. There may be none.
+/// Selects the endpoints that receive connections under a traffic policy (`Local` or any other). The result may be empty.
 #[must_use]
 pub fn chosen<'a>(
     all: &[Backend<'a>],
@@ -122,7 +120,7 @@ pub fn chosen<'a>(
     (ready, SelectionReason::Ready)
 }
 
-/// Hints count when all have some, so not while they come or go, and when one is for this place.
+/// Applies topology hints. They are used only if every endpoint has hints, which excludes transitions, and at least one matches.
 fn hinted<'a>(
     ready: &[Backend<'a>],
     place: &str,
@@ -160,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_end_serve_only_while_the_policy_leaves_no_other() {
+    fn terminating_endpoints_are_used_only_when_none_is_ready() {
         let ending = json!({"conditions": {"ready": false, "serving": true, "terminating": true}});
         let unready = json!({"conditions": {"ready": false, "serving": false}});
         let all =
@@ -172,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_prefer_the_node_then_the_zone_and_count_only_if_all_have_them() {
+    fn hints_prefer_node_then_zone_and_must_be_on_all_endpoints() {
         let near = |last, node: &str, zone: &str| {
             endpoint(
                 last,

@@ -1,7 +1,7 @@
-//! Objects at rest: canonical JSON.
+//! Canonical JSON encoding of stored objects.
 //!
-//! Keys in byte order, no whitespace, no `metadata.resourceVersion` (that is the record's revision, and is put back in on
-//! read). Equal objects have equal bytes, so a write that changes nothing can be seen as such.
+//! Keys are in byte order, without whitespace and without `metadata.resourceVersion`, which is the record's revision and is restored on
+//! read. Equal objects have equal bytes, so no-op writes can be detected.
 
 mod fields;
 
@@ -27,7 +27,7 @@ pub fn encode(object: &Value) -> Vec<u8> {
     };
     let mut bytes = Vec::with_capacity(1024);
     write(&object, &mut bytes);
-    // They are kept for as long as the object is.
+    // The buffer lives as long as the stored object.
     bytes.shrink_to_fit();
     bytes
 }
@@ -40,10 +40,10 @@ pub fn encode_value(value: &Value) -> Vec<u8> {
     bytes
 }
 
-/// Reads bytes made by [`encode`].
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
-/// When the bytes are not JSON.
+/// If the bytes are not JSON.
 pub fn decode(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     serde_json::from_slice(bytes)
 }

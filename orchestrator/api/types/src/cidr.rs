@@ -1,28 +1,28 @@
-//! Ranges of addresses, of either family, that the cluster gives to Services and pods.
+//! IPv4 and IPv6 CIDR ranges for allocating Service and pod addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// The fewest bits behind a prefix that leave an address to give: a range gives neither its first address nor its last.
+/// Minimum host bits that leave an allocatable address. The first and last addresses are never allocated.
 const FEWEST_HOST_BITS: u8 = 2;
-/// The most bits of an IPv6 prefix behind which there is room for an IPv4 address.
+/// The longest IPv6 prefix that leaves 32 bits for an embedded IPv4 address.
 pub const LONGEST_TWIN_PREFIX: u8 = 96;
 
-/// A range of addresses.
+/// An IP address range in CIDR form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cidr {
     base: IpAddr,
     prefix: u8,
 }
 
-/// Not an address and a prefix length.
+/// A string is not a valid CIDR.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a range of addresses such as 10.96.0.0/16")]
+#[error("{0:?} is not a valid CIDR, such as 10.96.0.0/16")]
 pub struct CidrError(String);
 
 impl Cidr {
-    /// The range around an address. A prefix that leaves fewer than four addresses counts as one that leaves four.
+    /// Returns the range that contains `address`. The prefix is clamped so that the range has at least four addresses.
     #[must_use]
     #[allow(
         clippy::arithmetic_side_effects,
@@ -35,13 +35,12 @@ impl Cidr {
         Self { base: like(address, bits(address) & !hosts), prefix }
     }
 
-    /// Whether it is of IPv6.
     #[must_use]
     pub fn is_ipv6(self) -> bool {
         self.base.is_ipv6()
     }
 
-    /// Whether an address may be given: it is in the range, and not its first or last.
+    /// Whether an address is allocatable: in the range, and neither its first nor its last.
     #[must_use]
     pub fn gives(self, address: impl Into<IpAddr>) -> bool {
         let address = address.into();
@@ -49,7 +48,7 @@ impl Cidr {
         address.is_ipv6() == self.is_ipv6() && (1..self.hosts()).contains(&offset)
     }
 
-    /// The first address that is given: in the cluster's own range that of the Service `kubernetes`.
+    /// The first allocatable address. In the cluster's Service CIDR, it belongs to the Service `kubernetes`.
     #[must_use]
     pub fn first(self) -> IpAddr {
         self.at(1)
@@ -61,31 +60,30 @@ impl Cidr {
         other.prefix >= self.prefix && Self::new(other.base, self.prefix) == self
     }
 
-    /// Whether the two have an address in common.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.holds(other) || other.holds(self)
     }
 
-    /// Its first address, which is not given.
+    /// The network address, which is not allocatable.
     #[must_use]
     pub fn base(self) -> IpAddr {
         self.base
     }
 
-    /// How many bits all its addresses begin with.
+    /// The prefix length.
     #[must_use]
     pub fn prefix(self) -> u8 {
         self.prefix
     }
 
-    /// The address so far behind the first.
+    /// The address at `offset` from the network address.
     #[must_use]
     pub fn at(self, offset: u32) -> IpAddr {
         like(self.base, bits(self.base).wrapping_add(offset.into()))
     }
 
-    /// The place of the last address that is given to somebody who names none: of a vast range, four billion are enough.
+    /// The offset of the last automatically allocated address. Very large ranges are capped at about four billion.
     #[must_use]
     #[allow(
         clippy::arithmetic_side_effects,
@@ -95,8 +93,8 @@ impl Cidr {
         u32::try_from(self.hosts()).unwrap_or(u32::MAX) - 1
     }
 
-    /// What an IPv4 range is called in this IPv6 one: its 32 bits are the last ones, as in RFC 6052. Nothing if the families are
-    /// others, or there is no room for them.
+    /// Embeds an IPv4 range in the last 32 bits of this IPv6 range, as in RFC 6052. Returns `None` if the families are wrong or the prefix
+    /// is too long.
     #[must_use]
     #[allow(
         clippy::arithmetic_side_effects,
@@ -108,7 +106,7 @@ impl Cidr {
         fits.then(|| Self { base, prefix: LONGEST_TWIN_PREFIX + of.prefix })
     }
 
-    /// The bits behind the prefix, all set.
+    /// The host mask.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
@@ -129,7 +127,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// The address of these bits in the family of another.
+/// Converts `bits` to an address of the same family as `other`.
 fn like(other: IpAddr, bits: u128) -> IpAddr {
     match other {
         IpAddr::V4(_) => Ipv4Addr::from_bits(bits as u32).into(),
@@ -165,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_gives_neither_its_first_nor_its_last_address() {
+    fn cidr_excludes_first_and_last_address_from_allocation() {
         let cidr: Cidr = "10.96.0.0/24".parse().expect("a range");
         assert_eq!(cidr.to_string(), "10.96.0.0/24");
         assert_eq!(cidr.first(), Ipv4Addr::new(10, 96, 0, 1));
@@ -180,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_ipv6_are_alike_and_have_nothing_in_common_with_those_of_ipv4() {
+    fn ipv6_cidr_works_like_ipv4_and_never_overlaps_it() {
         let range = |text: &str| text.parse::<Cidr>().expect("a range");
         let (small, vast) = (range("fd00:96::/112"), range("fd00:96::7/48"));
         assert_eq!((small.last_offset(), vast.last_offset()), (0xfffe, u32::MAX - 1));
@@ -194,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_holds_those_within_it() {
+    fn cidr_contains_its_subnets() {
         let range = |text: &str| text.parse::<Cidr>().expect("a range");
         assert!(range("10.244.0.0/16").holds(range("10.244.7.0/24")));
         assert!(range("10.244.0.0/16").holds(range("10.244.0.0/16")));

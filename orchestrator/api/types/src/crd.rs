@@ -1,7 +1,7 @@
-//! Custom kinds: what a CustomResourceDefinition makes of each of its versions.
+//! Custom resources: builds an API resource from each version of a CustomResourceDefinition (CRD).
 //!
-//! A version is a [`ResourceDefinition`] like that of a built-in kind, with one form. Which definitions are served, how objects get from one
-//! version to another, and who runs their CEL rules is the API's to say. Which CustomResourceDefinitions are valid is with that kind.
+//! Each version becomes a [`ResourceDefinition`] with a single form, like that of a built-in kind. The API server decides which CRDs are
+//! served, converts between versions and runs CEL rules. CRDs themselves are validated in the module of that kind.
 
 pub(crate) mod columns;
 mod json_path;
@@ -24,24 +24,24 @@ use crate::validation::{Path, items, text};
 
 pub use scale::Scale;
 
-/// What a CustomResourceDefinition says of one version, beside what all kinds have.
+/// The CRD-specific settings of one version.
 #[derive(Debug, Clone)]
 pub struct Version {
-    /// Whether it has paths.
+    /// Whether the API serves this version.
     pub served: bool,
-    /// Whether objects are written to the store in it.
+    /// Whether this is the storage version.
     pub stored: bool,
-    /// The revision of the CustomResourceDefinition that it was made of.
+    /// The store revision of the CRD that this was built from.
     pub revision: u64,
-    /// The uid of that.
+    /// The CRD's UID.
     pub uid: String,
-    /// What those who use it are told, if it is deprecated.
+    /// The warning sent to clients, if the version is deprecated.
     pub warning: Option<String>,
-    /// `spec.conversion.webhook`, if objects are converted by it.
+    /// `spec.conversion.webhook`, if the conversion strategy is Webhook.
     pub webhook: Option<Value>,
     /// The schema without its descriptions, if it has CEL rules anywhere.
     pub rules: Option<Arc<Value>>,
-    /// Where objects have their replicas, if they can be scaled.
+    /// The scale subresource's paths, if it is enabled.
     pub scale: Option<Scale>,
 }
 
@@ -52,14 +52,14 @@ pub fn definitions(crd: &Value, revision: u64) -> Vec<ResourceDefinition> {
     versions.map(|version| definition(crd, version, revision)).collect()
 }
 
-/// Drops what the schema does not know, and tells nobody: for objects from the store and from conversion webhooks. Metadata stays.
+/// Silently prunes unknown fields, except in metadata. Used for objects from the store and from conversion webhooks.
 pub fn prune(definition: &ResourceDefinition, object: &mut Value) {
     if let Some(node) = definition.forms[0].kind.schema.structure() {
         schema::prune(node, object);
     }
 }
 
-/// All CEL in a CustomResourceDefinition, rules and the expressions of their messages: the path of each field, and its text.
+/// Returns the field path and source of every CEL rule and message expression in a CRD.
 #[must_use]
 pub fn expressions(crd: &Value) -> Vec<(String, String)> {
     let mut found = Vec::new();
@@ -143,7 +143,7 @@ fn said_of(crd: &Value, version: &Value, revision: u64) -> Version {
     }
 }
 
-/// Unless the definition has words of its own, it names the best version, if that is a better one.
+/// Returns the CRD's deprecation warning, or a default that recommends the highest-priority version if that ranks above this one.
 fn warning(spec: &Value, version: &Value) -> String {
     if let Some(warning) = version["deprecationWarning"].as_str() {
         return warning.to_owned();

@@ -1,11 +1,11 @@
-//! Short ways to set what a field holds when nobody says.
+//! Helpers for field defaulting.
 //!
-//! Which fields those are is said by each kind ([`crate::resource::Rules::set_defaults`]); what needs other objects (cluster
-//! addresses, service accounts) is the API's.
+//! Each kind defines its own defaults ([`crate::resource::Rules::set_defaults`]). Defaults that depend on other objects (cluster IPs,
+//! service accounts) are set by the API server.
 
 use serde_json::{Map, Value};
 
-/// Sets a text that is absent or empty.
+/// Sets a string field that is absent or empty.
 pub(crate) fn text(map: &mut Map<String, Value>, field: &str, default: &str) {
     if map.get(field).and_then(Value::as_str).is_none_or(str::is_empty) {
         map.insert(field.to_owned(), default.into());
@@ -26,7 +26,7 @@ pub(crate) fn nonzero(map: &mut Map<String, Value>, field: &str, default: i64) {
     }
 }
 
-/// The objects in a list that is there.
+/// Iterates over the objects in a list field, if it exists.
 pub(crate) fn each<'a>(
     map: &'a mut Map<String, Value>,
     field: &str,

@@ -1,8 +1,7 @@
-//! What users are told about an object, and how it becomes an Event.
+//! Event recording (the counterpart of client-go's EventRecorder).
 //!
-//! The same notice about the same object is one Event whose count goes up. Its name is a function of the notice, so two
-//! reporters that race make one object, and nobody has to remember what was told. Events of cluster-scoped objects
-//! stand in `default`, as Kubernetes has it.
+//! Identical reports about the same object share one Event with an increasing count. The Event's name is derived from its content, so
+//! racing reporters create a single object and keep no history. As in Kubernetes, Events about cluster-scoped objects are in `default`.
 
 use serde_json::json;
 
@@ -12,10 +11,10 @@ use crate::panic_containment::{EVENT_PREFIX, PANICKED, RESUMED};
 use crate::step::Step;
 use crate::{Now, ObjectKey, namespace};
 
-/// Whether somebody may have to act.
+/// The type of an Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// As it should be.
+    /// Informational.
     Normal,
     /// Something the user may have to act on.
     Warning,
@@ -32,51 +31,46 @@ impl Severity {
     }
 }
 
-/// Something to tell about an object.
+/// An Event to record about an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventRecord {
-    /// What it is about.
     pub regarding: Regarding,
-    /// Whether somebody may have to act.
     pub severity: Severity,
     /// A short CamelCase word: `FailedScheduling`.
     pub reason: String,
-    /// For people.
+    /// The human-readable description.
     pub message: String,
-    /// What was done: `Scheduling`; shown by events.k8s.io.
+    /// The action taken, such as `Scheduling`. Shown by events.k8s.io.
     pub action: &'static str,
-    /// Who tells: `default-scheduler`.
+    /// The reporting component, such as `default-scheduler`.
     pub component: &'static str,
 }
 
-/// The object that a notice is about.
+/// The involved object of an Event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Regarding {
-    /// Where it is.
     pub key: ObjectKey,
     /// `apps/v1`.
     pub api_version: String,
     /// `Deployment`.
     pub kind: String,
-    /// Its uid.
     pub uid: String,
-    /// Its resourceVersion when the decision was made.
+    /// The object's resourceVersion when the decision was made.
     pub resource_version: String,
-    /// The part of it: `spec.containers{web}`; empty for all of it.
+    /// The involved part, such as `spec.containers{web}`. Empty for the entire object.
     pub field_path: String,
 }
 
-/// The Event that says the same already.
+/// An existing Event with the same content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExistingEvent {
-    /// Its uid.
     pub uid: String,
-    /// How often it was told.
+    /// Number of occurrences so far.
     pub count: i64,
 }
 
 impl EventRecord {
-    /// Where its Event stands.
+    /// The key of the Event.
     #[must_use]
     pub fn key(&self) -> ObjectKey {
         let about = &self.regarding;
@@ -95,7 +89,7 @@ impl EventRecord {
         ObjectKey::new(resources::EVENTS, namespace, name)
     }
 
-    /// The call that records it: a new Event, or one more count of the one there is.
+    /// Returns the API call that creates the Event or increments its count.
     #[must_use]
     pub fn record(&self, known: Option<&ExistingEvent>, now: Now) -> Step {
         match known {
@@ -132,7 +126,7 @@ impl EventRecord {
     }
 }
 
-/// Counts are a lower bound: two reporters that race may count once. No resourceVersion, so that neither has to retry.
+/// The patch has no resourceVersion, so reporters never retry. Racing increments may merge, which makes the count a lower bound.
 fn repeat(key: ObjectKey, known: &ExistingEvent, now: Now) -> Step {
     Step::Patch {
         key,

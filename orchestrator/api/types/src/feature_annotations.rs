@@ -1,17 +1,17 @@
-//! Annotations by which a workload asks for what Kubernetes does not do. Each is `true` or `false`.
+//! Feature annotations that enable Podium-specific workload behavior. Each is `true` or `false`.
 
 use serde_json::Value;
 
 use crate::validation::{Path, Report};
 
-/// Its pods are replaced when a ConfigMap or a Secret changes that they use.
+/// Replaces a workload's pods when a ConfigMap or Secret that they use changes.
 pub const ROLL_ON_CHANGE: &str = "podium.dev/roll-on-change";
-/// A Deployment goes back to what has served when a new version misses its deadline.
+/// Rolls a Deployment back to its last working version when a rollout exceeds its deadline.
 pub const ROLL_BACK: &str = "podium.dev/roll-back";
-/// Unless this is false, a Deployment's pods are spread again over machines that have come back.
+/// Unless set to false, rebalances a Deployment's pods onto machines that have recovered.
 pub const REBALANCE: &str = "podium.dev/rebalance";
 
-/// Checks those that a kind has, and refuses the others: who relies on one must not find out in the night that it did nothing.
+/// Validates the annotations that a kind supports and rejects the others, so that none is silently ignored.
 pub(crate) fn validate(report: &mut Report, object: &Value, own: &[&str]) {
     let path = Path::Root.child("metadata");
     let path = path.child("annotations");
@@ -20,7 +20,8 @@ pub(crate) fn validate(report: &mut Report, object: &Value, own: &[&str]) {
             Some(value) if own.contains(&switch) => {
                 report.one_of(&path.key(switch), value, &["false", "true"]);
             }
-            Some(_) => report.forbidden(&path.key(switch), "only Deployments have this"),
+            Some(_) => report
+                .forbidden(&path.key(switch), "this annotation is only supported on Deployments"),
             None => {}
         }
     }

@@ -1,7 +1,7 @@
-//! Ingresses and Gateways, as far as all must agree on them: which are Podium's to serve, who may refer to what, and since when an
-//! object has a host.
+//! Shared rules for Ingress and Gateway API: which objects Podium serves, which cross-namespace references are allowed, and when an object
+//! claimed a hostname.
 //!
-//! The kinds of Gateway API are custom ones that ship with the image. What they mean to requests is for `podium_gateway_routes` to say.
+//! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,44 +13,39 @@ use crate::kinds::resources;
 use crate::object::{self, list_at, str_at};
 use crate::{GroupResource, ObjectKey};
 
-/// Of Gateway API.
+/// The API group of Gateway API.
 pub const GROUP: &str = "gateway.networking.k8s.io";
-/// Which controller serves a Gateway.
 pub const GATEWAY_CLASSES: GroupResource = GroupResource::new(GROUP, "gatewayclasses");
-/// Ports and hosts that are listened for.
 pub const GATEWAYS: GroupResource = GroupResource::new(GROUP, "gateways");
-/// Where requests go.
 pub const HTTP_ROUTES: GroupResource = GroupResource::new(GROUP, "httproutes");
-/// Where calls of gRPC go.
 pub const GRPC_ROUTES: GroupResource = GroupResource::new(GROUP, "grpcroutes");
-/// Where connections of TLS go, unread.
+/// Routes for TLS passthrough.
 pub const TLS_ROUTES: GroupResource = GroupResource::new(GROUP, "tlsroutes");
-/// What other namespaces may refer to.
 pub const REFERENCE_GRANTS: GroupResource = GroupResource::new(GROUP, "referencegrants");
 
-/// The controller in the classes that Podium serves.
+/// The controller name in the classes that Podium serves.
 pub const CONTROLLER: &str = "podium.dev/gateway";
-/// The IngressClass and the GatewayClass that every cluster has.
+/// The name of the built-in IngressClass and GatewayClass.
 pub const CLASS: &str = "podium";
-/// The only type of Secrets that certificates are taken from.
+/// The only Secret type from which certificates are read.
 pub const SECRET_TYPE: &str = "kubernetes.io/tls";
-/// The hosts that an object has got after it was made, and when, as JSON. Only the API writes it.
+/// Annotation with a JSON map of the hostnames added after an object's creation and their times. Only the API server writes it.
 pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 
-/// The resources whose objects name hosts.
+/// The resources that specify hostnames.
 pub const WITH_HOSTS: [GroupResource; 5] =
     [resources::INGRESSES, GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
-/// Those whose objects name Secrets.
+/// The resources that reference Secrets.
 pub const WITH_SECRETS: [GroupResource; 2] = [resources::INGRESSES, GATEWAYS];
-/// Those whose objects make a [`GatewayScope`].
+/// The resources from which a [`GatewayScope`] is built.
 pub const CHARTERING: [GroupResource; 3] =
     [resources::INGRESS_CLASSES, GATEWAY_CLASSES, REFERENCE_GRANTS];
 
-/// Which objects are Podium's to serve, and what they may refer to.
+/// The classes that Podium serves and the ReferenceGrants in effect.
 #[derive(Debug, Default)]
 pub struct GatewayScope {
     ingress_classes: BTreeSet<String>,
-    /// Whether the default class is among them.
+    /// Whether Podium serves the default IngressClass.
     serves_classless: bool,
     gateway_classes: BTreeSet<String>,
     /// The specs of ReferenceGrants, by their namespaces.
@@ -58,7 +53,7 @@ pub struct GatewayScope {
 }
 
 impl GatewayScope {
-    /// Of a cluster that has these objects of each resource.
+    /// Reads the classes and grants. `all` lists the objects of a resource.
     pub fn read(mut all: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
         let [for_ingresses, for_gateways, grants] = CHARTERING.each_ref().map(&mut all);
         let ours = |classes: &[Value], field: &str| -> BTreeSet<String> {
@@ -79,7 +74,7 @@ impl GatewayScope {
         charter
     }
 
-    /// Whether an Ingress or a Gateway is of a class of Podium's.
+    /// Whether an Ingress or a Gateway has a class that Podium serves.
     #[must_use]
     pub fn serves(&self, resource: &GroupResource, object: &Value) -> bool {
         if *resource == GATEWAYS {
@@ -90,7 +85,7 @@ impl GatewayScope {
         class.map_or(self.serves_classless, |class| self.ingress_classes.contains(class))
     }
 
-    /// Whether objects of a kind of Gateway API in a namespace may refer to a Service or a Secret.
+    /// Whether a Gateway API `kind` in `namespace` may reference the given Service or Secret.
     #[must_use]
     pub fn allows(&self, kind: &str, namespace: &str, to: &ObjectKey) -> bool {
         let target = if to.resource == resources::SECRETS { "Secret" } else { "Service" };
@@ -126,7 +121,7 @@ impl GatewayScope {
     }
 }
 
-/// What a reference of an object in `namespace` names, if that is of this kind: `Secret` or `Service`.
+/// Resolves a reference from an object in `namespace`, if it refers to `kind` (`Secret` or `Service`).
 #[must_use]
 pub fn target(reference: &Value, kind: &str, namespace: &str) -> Option<ObjectKey> {
     let field = |name: &str| reference[name].as_str();
@@ -136,7 +131,7 @@ pub fn target(reference: &Value, kind: &str, namespace: &str) -> Option<ObjectKe
     fits.then(|| ObjectKey::new(resource, namespace, field("name").unwrap_or_default()))
 }
 
-/// The hosts that an object of one of [`WITH_HOSTS`] names.
+/// The hostnames of an object whose resource is in [`WITH_HOSTS`].
 fn hosts(object: &Value) -> BTreeSet<&str> {
     let each = |list| list_at(&object["spec"], &[list]).iter();
     let of_tls = each("tls").flat_map(|tls| list_at(tls, &["hosts"]));
@@ -146,7 +141,7 @@ fn hosts(object: &Value) -> BTreeSet<&str> {
     all.filter_map(Value::as_str).collect()
 }
 
-/// Of an Ingress or a Gateway.
+/// The class of an Ingress or a Gateway.
 fn class(object: &Value) -> Option<&str> {
     str_at(object, &["spec", "gatewayClassName"]).or_else(|| ingress::class_of(object))
 }
@@ -156,19 +151,19 @@ fn added_hosts(object: &Value) -> BTreeMap<String, Timestamp> {
     noted.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default()
 }
 
-/// Since when an object names a host.
+/// Returns the time at which an object claimed a hostname.
 #[must_use]
 pub fn host_since(object: &Value, host: &str) -> Timestamp {
     let added = added_hosts(object).remove(host);
     added.or_else(|| object::creation_timestamp(object)).unwrap_or_default()
 }
 
-/// Notes which hosts an object gets by this write. Else an old object could take the host of any younger one.
+/// Records the hostnames that this write adds. Otherwise an old object could take over the hostname of any newer one.
 pub fn note_hosts(new: &mut Value, old: Option<&Value>, now: Timestamp) {
     let mut added = BTreeMap::new();
     if let Some(old) = old {
         let (mut before, after) = (hosts(old), hosts(new));
-        // Under a class that nobody serves, it could wait unseen for hosts that others will name.
+        // Under an unserved class, an object could pre-claim hostnames unnoticed.
         if class(old).is_some_and(|was| was != CLASS && class(new) != Some(was)) {
             before.clear();
         }
@@ -189,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_count_from_when_their_object_has_left_another_class() {
+    fn host_claim_time_resets_when_leaving_another_class() {
         let of = |class: Option<&str>| json!({"spec": {"ingressClassName": class, "rules": [{"host": "a.org"}]}});
         let now = Timestamp::from_second(9).expect("a time");
         for (old, new, is_new) in

@@ -1,17 +1,17 @@
-//! Fields that hold a number or a text: ports by number or name, and amounts as a number or a percentage.
+//! IntOrString fields: ports by number or name, and counts as a number or a percentage.
 
 use serde_json::Value;
 
-/// Which way a percentage that gives a fraction is rounded.
+/// The rounding direction for a percentage with a fractional result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rounding {
-    /// Up, as `maxSurge` is: a percentage above nothing always allows one.
+    /// Used for `maxSurge`: any nonzero percentage allows at least one.
     Up,
-    /// Down, as `maxUnavailable` is.
+    /// Used for `maxUnavailable`.
     Down,
 }
 
-/// The amount that a number or a percentage of `total` stands for; `None` when it is neither.
+/// Resolves a number or a percentage of `total`. Returns `None` for any other value.
 #[must_use]
 pub fn resolve(value: &Value, total: i64, rounding: Rounding) -> Option<i64> {
     if let Some(number) = value.as_i64() {
@@ -41,7 +41,7 @@ mod tests {
     use super::{Rounding, resolve};
 
     #[test]
-    fn percentages_round_towards_progress_for_surge_and_safety_for_unavailability() {
+    fn percentages_round_up_for_surge_and_down_for_unavailable() {
         assert_eq!(resolve(&json!("25%"), 3, Rounding::Up), Some(1));
         assert_eq!(resolve(&json!("25%"), 3, Rounding::Down), Some(0));
         assert_eq!(resolve(&json!("100%"), 7, Rounding::Down), Some(7));

@@ -1,7 +1,7 @@
-//! Where an object lives: its resource, its namespace and its name, and the storage key made of them.
+//! Object keys (resource, namespace and name) and their storage keys.
 //!
-//! A storage key is `/registry/{group or "core"}/{resource}/{namespace or "_"}/{name}`. Names, namespaces, groups and
-//! resources never contain a slash (validation sees to it), so keys and [`ObjectKey`]s map one to one.
+//! A storage key is `/registry/{group or "core"}/{resource}/{namespace or "_"}/{name}`. Validation ensures that no component contains a
+//! slash, so storage keys and [`ObjectKey`]s map one to one.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -30,7 +30,7 @@ impl GroupResource {
         Self { group: Cow::Borrowed(group), resource: Cow::Borrowed(resource) }
     }
 
-    /// A resource by its names; those that the program knows are borrowed from it.
+    /// Creates a resource from run-time names. Built-in resources borrow static strings.
     #[must_use]
     pub fn named(group: &str, resource: &str) -> Self {
         let mut known = kinds::NAMES.iter();
@@ -53,14 +53,14 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// The identity of an object within the cluster at one moment (its uid tells apart objects that reuse a name).
+/// Identifies an object at one point in time. Objects that reuse a name differ only in their UID.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct ObjectKey {
-    /// The resource it belongs to.
+    /// The object's resource.
     pub resource: GroupResource,
-    /// Its namespace; empty for cluster-scoped objects.
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
 }
 
@@ -74,7 +74,7 @@ impl ObjectKey {
         Self { resource, namespace: namespace.into(), name: name.into() }
     }
 
-    /// A namespace itself.
+    /// The key of a Namespace object.
     pub fn of_namespace(name: impl Into<String>) -> Self {
         Self::new(resources::NAMESPACES, "", name)
     }
@@ -87,7 +87,7 @@ impl ObjectKey {
         key
     }
 
-    /// Reads a storage key back; `None` for keys that are not of an object.
+    /// Parses a storage key. Returns `None` for keys that do not belong to an object.
     #[must_use]
     pub fn parse(storage_key: &str) -> Option<Self> {
         let mut parts = storage_key.strip_prefix(ROOT)?.strip_prefix('/')?.split('/');
@@ -106,8 +106,8 @@ impl ObjectKey {
         Some(Self::new(GroupResource::named(group, resource), namespace, name))
     }
 
-    /// The storage keys of a resource start with this: of all its objects, or (`Some("")`: cluster scope) of those in one
-    /// namespace. Ends in a slash, so that no other resource or namespace shares it.
+    /// The storage key prefix for all objects of a resource, or for those in one namespace (`Some("")` means cluster scope). It ends in a
+    /// slash, so it matches no other resource or namespace.
     #[must_use]
     pub fn prefix(resource: &GroupResource, namespace: Option<&str>) -> String {
         let group = if resource.group.is_empty() { CORE } else { &resource.group };
@@ -120,8 +120,8 @@ impl ObjectKey {
     }
 }
 
-/// The order of texts. Keys are compared millions of times a second, most of their parts are empty or the program's own, and the C
-/// library is at its slowest when it compares nothing.
+/// String comparison with a fast path. Keys are compared millions of times a second, most components are empty or static, and libc is
+/// slowest on zero-length comparisons.
 #[inline]
 fn order(one: &str, other: &str) -> Ordering {
     if one.is_empty() || other.is_empty() || one.as_ptr() == other.as_ptr() {
@@ -130,7 +130,7 @@ fn order(one: &str, other: &str) -> Ordering {
     one.cmp(other)
 }
 
-/// What would be derived from these texts, by [`order`].
+/// Implements the usually derived comparison and hash traits over these string fields, using [`order`].
 macro_rules! ordered {
     ($name:ident by $($($field:ident).+),+) => {
         impl PartialEq for $name {
@@ -166,7 +166,7 @@ macro_rules! ordered {
 ordered!(GroupResource by group, resource);
 ordered!(ObjectKey by resource.group, resource.resource, namespace, name);
 
-/// `pods default/web`, `nodes n1`: for people.
+/// Human-readable form: `pods default/web`, `nodes n1`.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ", self.resource)?;
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_in_the_order_of_their_parts() {
+    fn keys_are_ordered_by_their_components() {
         let texts = ["", &"ab"[..1], "ab", "b"];
         let parts =
             (0..256).map(|number: usize| [0, 2, 4, 6].map(|bits| texts[(number >> bits) & 3]));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_other_things_are_not_objects() {
+    fn non_object_storage_keys_do_not_parse() {
         for key in [
             "",
             "/registry",
@@ -223,7 +223,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_a_storage_key_gives_the_object_back(
+        fn storage_key_round_trips(
             group in "([a-z]{1,8}\\.[a-z]{1,8})?", resource in "[a-z]{1,12}", namespace in "([a-z0-9-]{1,20})?", name in "[a-z0-9.-]{1,30}",
         ) {
             let resource = GroupResource { group: group.into(), resource: resource.into() };

@@ -1,9 +1,7 @@
-//! The kinds that every cluster has from the start, in the order of discovery. This list is all that names them: the build
-//! script reads it too, and derives their schema.
+//! The list of built-in kinds, in discovery order. This is their only registration; the build script also reads it to derive their schemas.
 //!
-//! A line says under which constant other code finds the resource, which file defines the kind, and of which types of
-//! k8s-openapi its fields are. Types that only travel in requests and answers come first. Behind `with` stands a file of types that
-//! the kinds of a group share.
+//! Each line gives the resource's constant, the module that defines the kind, and its k8s-openapi types. Types that appear only in requests
+//! and responses come first. `with` names a module of types shared by a group's kinds.
 
 kinds! {
     travelling {

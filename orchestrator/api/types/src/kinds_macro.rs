@@ -1,4 +1,4 @@
-//! What the library makes of the list in `kinds.rs`: modules, constants, and the definitions themselves.
+//! Kind registration macro, which expands the list in `kinds.rs` into modules, constants and resource definitions.
 
 macro_rules! kinds {
     (
@@ -18,7 +18,7 @@ macro_rules! kinds {
             )*)*
         }
 
-        /// The names of all, for those who only want names.
+        /// The names of all built-in resources, available without building their definitions.
         pub(crate) const NAMES: &[$crate::GroupResource] =
             &[$($($group::$module::RESOURCE,)*)*];
 
@@ -31,7 +31,7 @@ macro_rules! kinds {
                 let all = definitions.into_iter().map(std::sync::Arc::new);
                 let mut all: Vec<_> =
                     all.flat_map(|definition| $crate::Resource::all_of(&definition)).collect();
-                // Clients take the first of several that fit: the form that is stored.
+                // Clients use the first match, so the storage version comes first.
                 all.sort_by_key(|resource| !resource.is_stored_form());
                 all
             })
@@ -45,7 +45,7 @@ macro_rules! kinds {
             use k8s_openapi::api::{core, discovery, events, networking, policy, rbac, scheduling};
             use k8s_openapi::api::{admissionregistration, autoscaling, flowcontrol, node, resource, storage};
 
-            /// Gets every type of a kind that is stored.
+            /// Visits the k8s-openapi type of every stored kind.
             pub(crate) trait Visitor {
                 fn visit<T>(&mut self)
                 where
@@ -58,13 +58,13 @@ macro_rules! kinds {
             }
         }
 
-        /// The built-in resource under whose names objects are stored, in the version in which they are.
+        /// Looks up a built-in resource by its storage name, in its storage version.
         #[must_use]
         pub fn stored(names: &$crate::GroupResource) -> Option<&'static std::sync::Arc<$crate::Resource>> {
             served().iter().find(|resource| resource.is_stored_form() && resource.names == *names)
         }
 
-        /// The built-in resource whose objects say that they are this.
+        /// Looks up a built-in resource by group, version and kind.
         #[must_use]
         pub fn of_kind(
             group: &str,

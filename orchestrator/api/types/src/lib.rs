@@ -1,12 +1,12 @@
-//! The kinds of the API as data: what they are called, what shape they have, what their fields default to, which
-//! values are valid, and how they look in a table.
+//! API types: the names, schemas, defaults, validation and table columns of all kinds (the counterpart of Kubernetes' API machinery and
+//! registry strategies).
 //!
-//! Each kind is a [`resource::ResourceDefinition`] in a file of its own under `kinds/`, and one line of the list in `kinds.rs`. The
-//! other modules are what all kinds share.
+//! Each kind is a [`resource::ResourceDefinition`] in its own file under `kinds/`, plus one line in `kinds.rs`. The other modules are
+//! shared by all kinds.
 //!
-//! Everything here is pure: no I/O, no clock, no randomness, no async. Objects travel through the API and the store as
-//! [`serde_json::Value`]; [`object`] reads their metadata in place, and the typed views of [`k8s`] are for code that
-//! decides something about a kind. Serving, storing and watching objects is the work of the crates above.
+//! The crate is pure: no I/O, clock, randomness or async. The API server and the store handle objects as [`serde_json::Value`]. [`object`]
+//! reads their metadata in place, and the typed views in [`k8s`] serve kind-specific logic. Higher-level crates serve, store and watch
+//! objects.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

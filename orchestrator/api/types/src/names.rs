@@ -1,7 +1,7 @@
-//! Which texts may be names, label keys, label values and the like.
+//! Syntax validation of object names, label keys, label values and similar strings.
 //!
-//! Every check returns the reasons why a text is none, in Kubernetes' words; no reasons mean that it is one. The rules
-//! are those of RFC 1035, RFC 1123 and RFC 6335 as Kubernetes narrows them (ASCII, lower case).
+//! Each check returns error messages in Kubernetes' wording, or none if the string is valid. The rules are those of RFC 1035, RFC 1123 and
+//! RFC 6335 as restricted by Kubernetes (ASCII, lower case).
 
 pub mod derived;
 
@@ -15,7 +15,7 @@ pub const SUBDOMAIN_BYTES: usize = 253;
 const LABEL_PATTERN: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
 const QUALIFIED_PATTERN: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 
-/// A label of a host name (RFC 1123): names of namespaces, containers, volumes.
+/// Validates an RFC 1123 DNS label, used for namespace, container and volume names.
 #[must_use]
 pub fn dns_label(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, LABEL_BYTES);
@@ -33,7 +33,7 @@ pub fn dns_label(text: &str) -> Vec<String> {
     reasons
 }
 
-/// A host name with dots (RFC 1123): names of most objects.
+/// Validates an RFC 1123 DNS subdomain, used for most object names.
 #[must_use]
 pub fn dns_subdomain(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, SUBDOMAIN_BYTES);
@@ -47,7 +47,7 @@ pub fn dns_subdomain(text: &str) -> Vec<String> {
     reasons
 }
 
-/// Anything that can stand between two slashes of a path: names of roles and of requests for certificates.
+/// Validates a URL path segment, used for the names of roles and certificate signing requests.
 #[must_use]
 pub fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
@@ -57,14 +57,14 @@ pub fn path_segment(text: &str) -> Vec<String> {
     found.map(|part| format!("may not contain '{part}'")).collect()
 }
 
-/// The name of a kind.
+/// Validates a kind name.
 #[must_use]
 pub fn kind(text: &str) -> Vec<String> {
     let reasons = dns_1035_label(&text.to_ascii_lowercase()).into_iter();
     reasons.map(|it| format!("may have mixed case, but should otherwise match: {it}")).collect()
 }
 
-/// A label that starts with a letter (RFC 1035): names of Services.
+/// Validates an RFC 1035 DNS label, which starts with a letter. Used for Service names.
 #[must_use]
 pub fn dns_1035_label(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, LABEL_BYTES);
@@ -78,7 +78,7 @@ pub fn dns_1035_label(text: &str) -> Vec<String> {
     reasons
 }
 
-/// A setting of the kernel: `net.core.somaxconn`, or with slashes.
+/// Validates a sysctl name such as `net.core.somaxconn`. Slashes may replace the dots.
 #[must_use]
 pub fn sysctl(text: &str) -> Vec<String> {
     let good = |part: &str| {
@@ -96,7 +96,7 @@ pub fn sysctl(text: &str) -> Vec<String> {
     )]
 }
 
-/// An address of IPv4 or IPv6 as everybody writes it: two spellings would be two names of one thing.
+/// Validates an IP address in canonical form, so that one address cannot have two names.
 #[must_use]
 pub fn ip_address(text: &str) -> Vec<String> {
     let reason = match text.parse::<IpAddr>() {
@@ -112,10 +112,11 @@ pub fn ip_address(text: &str) -> Vec<String> {
     vec![reason]
 }
 
-/// Why no Service may lead to an address: behind it is not a pod, but whoever asks, or what only its node may reach.
+/// Returns why an address cannot be a Service endpoint: it would reach the client itself, or something that only the client's node may
+/// access.
 #[must_use]
 pub fn special_address(address: IpAddr) -> Option<&'static str> {
-    // To a socket, ::ffff:127.0.0.1 is the loopback.
+    // Sockets treat ::ffff:127.0.0.1 as loopback.
     let address = address.to_canonical();
     let (link_local, link_local_multicast) = match address {
         IpAddr::V4(it) => (it.is_link_local(), it.octets().starts_with(&[224, 0, 0])),
@@ -134,7 +135,7 @@ pub fn special_address(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// `name` or `prefix/name`: keys of labels and annotations, finalizers, resource names.
+/// Validates `name` or `prefix/name`, used for label and annotation keys, finalizers and resource names.
 #[must_use]
 pub fn qualified_name(text: &str) -> Vec<String> {
     let parts: Vec<&str> = text.split('/').collect();
@@ -170,7 +171,7 @@ pub fn qualified_name(text: &str) -> Vec<String> {
     reasons
 }
 
-/// The value of a label: may be empty.
+/// Validates a label value, which may be empty.
 #[must_use]
 pub fn label_value(text: &str) -> Vec<String> {
     let mut reasons = at_most_bytes(text, LABEL_BYTES);
@@ -184,7 +185,7 @@ pub fn label_value(text: &str) -> Vec<String> {
     reasons
 }
 
-/// The name of an environment variable.
+/// Validates an environment variable name.
 #[must_use]
 pub fn environment_variable(text: &str) -> Vec<String> {
     let mut reasons = Vec::new();
@@ -198,7 +199,7 @@ pub fn environment_variable(text: &str) -> Vec<String> {
     reasons
 }
 
-/// A key of a ConfigMap or Secret, which may become the name of a file.
+/// Validates a ConfigMap or Secret key, which may become a file name.
 #[must_use]
 pub fn config_key(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, SUBDOMAIN_BYTES);
@@ -220,7 +221,7 @@ pub fn config_key(text: &str) -> Vec<String> {
     reasons
 }
 
-/// The name of a port (RFC 6335, lower case).
+/// Validates a port name (RFC 6335, lower case).
 #[must_use]
 pub fn port_name(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, 15);
@@ -242,7 +243,7 @@ pub fn port_name(text: &str) -> Vec<String> {
     reasons
 }
 
-/// The name of an HTTP header.
+/// Validates an HTTP header name.
 #[must_use]
 pub fn http_header(text: &str) -> Vec<String> {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
@@ -252,7 +253,7 @@ pub fn http_header(text: &str) -> Vec<String> {
     vec![pattern_reason(message, "[-A-Za-z0-9]+", &["X-Header-Name"])]
 }
 
-/// A port number other than 0.
+/// Validates a nonzero port number.
 #[must_use]
 pub fn port_number(port: i64) -> Vec<String> {
     if (1..=65535).contains(&port) {
@@ -312,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_names_have_no_reasons_against_them() {
+    fn valid_names_are_accepted() {
         for text in ["a", "a-b", "0", "a1-2-b"] {
             assert!(dns_label(text).is_empty() && dns_subdomain(text).is_empty(), "{text}");
         }
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_names_have_reasons() {
+    fn invalid_names_are_rejected() {
         for text in ["", "-a", "a-", "A", "a_b", "a.b", "é", &"a".repeat(64)] {
             assert!(!dns_label(text).is_empty(), "{text}");
         }
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_in_the_words_of_kubernetes() {
+    fn name_errors_match_kubernetes_wording() {
         assert_eq!(
             dns_subdomain("Bad_Name"),
             [

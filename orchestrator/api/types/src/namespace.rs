@@ -1,13 +1,12 @@
-//! The namespaces that every cluster has.
+//! Names of the built-in namespaces.
 
-/// Where objects go that name none.
+/// The namespace for objects that specify none.
 pub const DEFAULT: &str = "default";
-/// The cluster's own.
+/// The namespace for system objects.
 pub const SYSTEM: &str = "kube-system";
-/// What everybody may read.
+/// The publicly readable namespace.
 pub const PUBLIC: &str = "kube-public";
-/// The Leases of nodes.
+/// The namespace for node Leases.
 pub const NODE_LEASES: &str = "kube-node-lease";
 
-/// All of them.
 pub const ALL: [&str; 4] = [DEFAULT, SYSTEM, PUBLIC, NODE_LEASES];

@@ -1,7 +1,8 @@
-//! What a node needs of the cluster: some resources whole, the pods that are bound to it, and what those refer to.
+//! The objects that a node needs: all objects of some resources, the pods bound to it, and the objects that they reference (the counterpart
+//! of the Node authorizer's graph).
 //!
-//! One answer for everybody who must know: the authorizer (who may read a Secret), the feed of nodes without a replica, and
-//! the agent. A further kind that pods refer to is one more field of [`References`]; what comes with a claim: [`pvcs`].
+//! Shared by the authorizer (for Secret access), the watch stream to nodes without a store replica, and the node agent. To support another
+//! kind that pods reference, add a field to [`References`]. Objects reached through a PVC are in [`pvcs`].
 
 pub mod pvcs;
 
@@ -13,7 +14,7 @@ use crate::kinds::resources;
 use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
-/// Read by every node, whole.
+/// Resources that every node reads in full.
 pub const CLUSTER_WIDE: [GroupResource; 23] = [
     resources::NAMESPACES,
     resources::NODES,
@@ -46,25 +47,25 @@ pub fn is_bound_to(pod: &Value, node: &str) -> bool {
     str_at(pod, &["spec", "nodeName"]) == Some(node)
 }
 
-/// What a pod's spec takes from other objects: names, all of the pod's own namespace.
+/// The names of the objects that a pod spec references, all in the pod's namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct References {
-    /// ConfigMaps.
     pub config_maps: BTreeSet<String>,
-    /// Secrets, those for registries too.
+    /// Includes image pull Secrets.
     pub secrets: BTreeSet<String>,
-    /// Whether it takes ClusterTrustBundles. They are not named here: it may choose them by their labels, and a node has all.
+    /// Whether the pod uses ClusterTrustBundles. They are not listed, because a pod can select them by label and every node has all of
+    /// them.
     pub trust_bundles: bool,
 }
 
-/// Fields below which a ConfigMap is named.
+/// Fields that contain a ConfigMap reference.
 const CONFIG_MAP_FIELDS: [&str; 3] = ["configMap", "configMapRef", "configMapKeyRef"];
-/// Fields below which a Secret is named.
+/// Fields that contain a Secret reference.
 const SECRET_FIELDS: [&str; 5] =
     ["secret", "secretRef", "secretKeyRef", "imagePullSecrets", "nodePublishSecretRef"];
 
 impl References {
-    /// What a pod's `spec` refers to, wherever in it that stands.
+    /// Collects the references anywhere in a pod's `spec`.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
         let mut found = Self::default();
@@ -72,7 +73,7 @@ impl References {
         found
     }
 
-    /// Has a pod's `spec` refer to another ConfigMap in the place of one.
+    /// Rewrites all references to one ConfigMap in a pod's `spec`.
     pub fn rename_config_map(spec: &mut Value, from: &str, to: &str) {
         match spec {
             Value::Object(map) => {
@@ -90,13 +91,13 @@ impl References {
         }
     }
 
-    /// The names of all, with the resource that they are of.
+    /// Iterates over the resource and name of each reference.
     pub fn each(&self) -> impl Iterator<Item = (GroupResource, &String)> {
         let config_maps = self.config_maps.iter().map(|name| (resources::CONFIG_MAPS, name));
         config_maps.chain(self.secrets.iter().map(|name| (resources::SECRETS, name)))
     }
 
-    /// The storage keys of all, for a pod in this namespace.
+    /// The storage keys of the referenced objects, for a pod in `namespace`.
     #[must_use]
     pub fn keys(&self, namespace: &str) -> BTreeSet<String> {
         let key = |(resource, name): (GroupResource, &String)| {
@@ -105,7 +106,7 @@ impl References {
         self.each().map(key).collect()
     }
 
-    /// Whether this object is among them.
+    /// Whether the given object is referenced.
     #[must_use]
     pub fn include(&self, resource: &GroupResource, name: &str) -> bool {
         self.each().any(|(of, known)| of == *resource && known == name)
@@ -138,7 +139,7 @@ impl References {
     }
 }
 
-/// The text in `field` of a reference, or of each of a list of them.
+/// Returns the string in `field` of a reference, or of each reference in a list.
 fn names(reference: &Value, field: &str) -> Vec<String> {
     let name = |value: &Value| value.get(field).and_then(Value::as_str).map(str::to_owned);
     match reference {
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_place_that_names_a_config_map_or_a_secret_is_found() {
+    fn all_config_map_and_secret_references_are_found() {
         let spec = json!({
             "imagePullSecrets": [{"name": "registry"}],
             "volumes": [
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_without_references_has_none() {
+    fn spec_without_references_yields_none() {
         assert_eq!(
             References::of(&json!({"containers": [{"name": "secret"}]})),
             References::default()

@@ -1,7 +1,7 @@
-//! Metadata of any object, read and written in its JSON form, and typed views of whole objects.
+//! Accessors for the ObjectMeta of untyped JSON objects, and conversion to typed views.
 //!
-//! Readers are lenient: a field of the wrong type reads as absent. (Decoding has refused such objects before they get
-//! here.) Writers leave no empty maps or lists behind.
+//! Getters treat a field of the wrong type as absent; decoding has already rejected such objects. Setters leave no empty maps or lists
+//! behind.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -11,9 +11,9 @@ use serde_json::{Map, Value};
 use crate::key::{GroupResource, ObjectKey};
 use crate::time;
 
-/// An object that does not have the shape of the type it was to be seen as.
+/// An object does not match the requested type.
 #[derive(Debug, thiserror::Error)]
-#[error("an object does not have the shape of its kind")]
+#[error("the object does not match the schema of its kind")]
 pub struct ViewError(#[from] serde_json::Error);
 
 /// A typed view (a copy) of an object.
@@ -74,7 +74,7 @@ pub fn creation_timestamp(object: &Value) -> Option<Timestamp> {
     text(object, "creationTimestamp").and_then(time::parse_time)
 }
 
-/// `metadata.deletionTimestamp`: when set, the object is going.
+/// `metadata.deletionTimestamp`, which is set while the object is terminating.
 #[must_use]
 pub fn deletion_timestamp(object: &Value) -> Option<Timestamp> {
     text(object, "deletionTimestamp").and_then(time::parse_time)
@@ -158,17 +158,17 @@ pub fn key_of(resource: GroupResource, object: &Value) -> ObjectKey {
     ObjectKey::new(resource, namespace(object), name(object))
 }
 
-/// `metadata`, made if it is missing or not an object. Does nothing useful if `object` itself is not an object: it becomes one.
+/// Returns `metadata`, creating it if it is missing or not an object. If `object` itself is not an object, it is replaced with one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     child_mut(map_of(object), "metadata")
 }
 
-/// The object in a field of a map, made if it is missing or of another type.
+/// Returns the object in a map's field, creating it if it is missing or has another type.
 pub fn child_mut<'a>(map: &'a mut Map<String, Value>, field: &str) -> &'a mut Map<String, Value> {
     map_of(map.entry(field).or_insert(Value::Null))
 }
 
-/// A value as a map; anything else than an object becomes an empty one.
+/// Returns a value as a map, replacing any non-object with an empty one.
 pub fn map_of(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
@@ -181,7 +181,7 @@ pub fn map_of(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-/// Sets or takes away `metadata.resourceVersion`.
+/// Sets or removes `metadata.resourceVersion`.
 pub fn set_resource_version(object: &mut Value, revision: Option<u64>) {
     set_metadata(
         object,
@@ -190,7 +190,7 @@ pub fn set_resource_version(object: &mut Value, revision: Option<u64>) {
     );
 }
 
-/// Sets (`Some`) or takes away (`None`) one field of `metadata`.
+/// Sets (`Some`) or removes (`None`) one field of `metadata`.
 pub fn set_metadata(object: &mut Value, field: &str, value: Option<Value>) {
     let metadata = metadata_mut(object);
     match value {
@@ -203,17 +203,17 @@ pub fn set_metadata(object: &mut Value, field: &str, value: Option<Value>) {
     }
 }
 
-/// Sets (`Some`) or takes away (`None`) one label.
+/// Sets (`Some`) or removes (`None`) one label.
 pub fn set_label(object: &mut Value, key: &str, value: Option<&str>) {
     set_string(object, "labels", key, value);
 }
 
-/// Sets (`Some`) or takes away (`None`) one annotation.
+/// Sets (`Some`) or removes (`None`) one annotation.
 pub fn set_annotation(object: &mut Value, key: &str, value: Option<&str>) {
     set_string(object, "annotations", key, value);
 }
 
-/// Adds a finalizer unless it is there.
+/// Adds a finalizer unless it is already present.
 pub fn add_finalizer(object: &mut Value, finalizer: &str) {
     if finalizers(object).any(|present| present == finalizer) {
         return;
@@ -226,7 +226,7 @@ pub fn add_finalizer(object: &mut Value, finalizer: &str) {
     }
 }
 
-/// Takes a finalizer away; says whether it was there.
+/// Removes a finalizer and returns whether it was present.
 pub fn remove_finalizer(object: &mut Value, finalizer: &str) -> bool {
     let metadata = metadata_mut(object);
     let Some(Value::Array(list)) = metadata.get_mut("finalizers") else { return false };
@@ -239,7 +239,7 @@ pub fn remove_finalizer(object: &mut Value, finalizer: &str) -> bool {
     removed
 }
 
-/// Walks down by field names; [`Value::Null`] when something on the way is missing.
+/// The value at a path of field names, or [`Value::Null`] if any is missing.
 #[must_use]
 pub fn at<'a>(value: &'a Value, path: &[&str]) -> &'a Value {
     path.iter().try_fold(value, |value, field| value.get(field)).unwrap_or(&Value::Null)
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_managing_owner_is_the_one_marked_controller() {
+    fn controller_of_returns_the_controller_owner() {
         let object = json!({"metadata": {"ownerReferences": [
             {"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1"},
             {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "2", "controller": true, "blockOwnerDeletion": true},

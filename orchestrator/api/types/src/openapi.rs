@@ -1,8 +1,7 @@
-//! The schemas in OpenAPI documents, with the marks that clients rely on: components of the third version, and definitions of the
-//! second, which older clients read.
+//! Schemas for the OpenAPI documents (v3 components and v2 definitions), including the Kubernetes extensions that clients need.
 //!
-//! kubectl reads them for `explain`, and to compute strategic merge patches: without the patch marks it would send
-//! lists whole, and what was removed from them would stay. Documents are made on demand and kept by nobody here.
+//! kubectl uses them for `explain` and to compute strategic merge patches. Without the patch extensions it would send entire lists, and
+//! removed items would stay. Documents are generated on demand and are not cached here.
 
 mod crd;
 
@@ -20,16 +19,15 @@ const REFERENCE: &str = "#/components/schemas/";
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const LIST_METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 
-/// The name under which the schema of a list of a kind stands.
+/// The schema name of a kind's list type.
 #[must_use]
 pub fn list_schema_name(kind: &Kind) -> String {
     let package = kind.schema.definition().rsplit_once('.').map_or("", |(package, _)| package);
     format!("{package}.{}", kind.list_name())
 }
 
-/// What stands under `components.schemas` in a document of these resources: their kinds and lists of them, what travels with
-/// them, and all that these refer to. Text, made definition by definition: all of them as values at once would take many
-/// times the room.
+/// Generates `components.schemas` for these resources: their kinds, list kinds, request and response kinds, and all referenced types.
+/// Definitions are serialized one at a time, because holding them all as values would take many times the memory.
 #[must_use]
 pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     let mut text = String::new();
@@ -42,7 +40,7 @@ pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String 
     text
 }
 
-/// Gives each of what stands under `definitions` in the document of all resources, in the words of OpenAPI v2.
+/// Calls a closure for each entry of `definitions` in the OpenAPI v2 document of all resources.
 pub fn each_definition<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
     take: impl FnMut(&str, &Value),
@@ -68,7 +66,7 @@ fn each_schema<'a>(
     }
     for (group, version) in groups {
         for name in ["DeleteOptions", "Status"] {
-            // They belong to every group.
+            // These kinds belong to every group.
             let schema = Kind::machinery(name).schema;
             document.kind(&Kind::new(group.clone(), version.clone(), name, schema));
         }
@@ -76,7 +74,7 @@ fn each_schema<'a>(
     document.finish(take);
 }
 
-/// Says in OpenAPI v2 what was said in v3. It knows no alternatives and no nothing, and a reference stands beside other words.
+/// Converts a schema from OpenAPI v3 to v2, which has no alternatives or nullable, and allows other keywords next to a reference.
 fn older(schema: &mut Value) {
     let Some(object) = schema.as_object_mut() else { return };
     if let Some(Value::Array(all)) = object.remove("allOf")
@@ -103,16 +101,16 @@ fn older(schema: &mut Value) {
 
 #[derive(Default)]
 struct Document {
-    /// Definitions that stand in it, or will: by name, with the marks of their kinds.
+    /// The definitions to include, by name, with their group-version-kind extensions.
     wanted: BTreeMap<String, Vec<Value>>,
-    /// Those of custom kinds, which are unpacked one after the other.
+    /// Custom resource schemas, which are decompressed one at a time.
     given: BTreeMap<String, Schema>,
-    /// Whether it is of OpenAPI v2.
+    /// Whether the document is OpenAPI v2.
     is_older: bool,
 }
 
 impl Document {
-    /// A schema of v3 in the words of this document.
+    /// Converts a v3 schema to this document's OpenAPI version.
     fn worded(&self, mut schema: Value) -> Value {
         if self.is_older {
             older(&mut schema);
@@ -132,7 +130,7 @@ impl Document {
         }
     }
 
-    /// Gives what is wanted, and all that this refers to.
+    /// Emits the requested definitions and everything that they reference.
     fn finish(mut self, mut take: impl FnMut(&str, &Value)) {
         let text = unpacked(include_bytes!(concat!(env!("OUT_DIR"), "/definitions.zz")));
         let text = String::from_utf8(text).expect("packed by the build script");
@@ -186,7 +184,7 @@ fn list_schema(kind: &Kind) -> Value {
     })
 }
 
-/// Brings one definition from the build script's form into that of a document, and notes what it refers to.
+/// Converts a definition from the build script's format to the document's, and records its references.
 fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
     let short = name.rsplit('.').next().unwrap_or(name);
     let Some(object) = schema.as_object_mut() else { return };
@@ -199,7 +197,7 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
         }
     }
     if let Some(Value::Array(required)) = object.get_mut("required") {
-        // Go can leave these out, and so can clients.
+        // Go clients may omit these fields.
         required.retain(|field| field != "metadata" || short == "Binding");
         if required.is_empty() {
             object.remove("required");
@@ -224,7 +222,7 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
     }
 }
 
-/// Rewrites a reference, here or in the items or values below.
+/// Rewrites the references in a schema and in its item and value schemas.
 fn refer(schema: &mut Value, wanted: &mut BTreeSet<String>) {
     let Some(object) = schema.as_object_mut() else { return };
     if let Some(Value::String(reference)) = object.remove("$ref") {
@@ -268,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_stands_in_the_document_of_its_group_and_refers_to_nothing_missing() {
+    fn group_document_has_every_kind_and_no_dangling_references() {
         for resource in kinds::served() {
             let kind = &resource.kind;
             let document = schemas(&kind.group, &kind.version);
@@ -286,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_carry_the_marks_that_patches_need() {
+    fn list_schemas_have_patch_merge_extensions() {
         let core = schemas("", "v1");
         let containers = &core["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
         assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
@@ -313,7 +311,7 @@ mod tests {
         assert!(description.is_some_and(|text| !text.is_empty()), "explain needs descriptions");
     }
     #[test]
-    fn older_clients_read_the_same_in_their_words() {
+    fn openapi_v2_definitions_match_v3() {
         let mut all = serde_json::Map::new();
         let served = kinds::served().iter().map(AsRef::as_ref);
         super::each_definition(served, |name, schema| {

@@ -21,7 +21,7 @@ use crate::ObjectKey;
 pub const PANICKED: &str = "ReconcilePanicked";
 /// The reason of the Event that reports the end of a quarantine.
 pub const RESUMED: &str = "ReconcileResumed";
-/// The message of that Event.
+/// The message of the Event that reports the end of a quarantine.
 pub const RESUMED_MESSAGE: &str = "Reconciliation has resumed";
 /// The names of both Events start with this, so that they can be listed without reading all Events.
 pub const EVENT_PREFIX: &str = "quarantine.";

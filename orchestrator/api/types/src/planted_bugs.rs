@@ -1,23 +1,22 @@
-//! Mistakes that can be turned on, to prove that tests and the simulator would find them.
+//! Bug injection for mutation testing, which verifies that tests and the simulator detect the injected bugs.
 
-/// Defines a crate's mistakes: an enum `Bug` and its switch.
+/// Defines a crate's injectable bugs: an enum `Bug` and functions to enable them.
 ///
-/// Without the crate's feature `planted-bugs` nothing can be turned on and every check is a constant. The switch is per
-/// thread, so tests that run side by side do not see each other's.
+/// Without the crate's `planted-bugs` feature, no bug can be enabled and every check is a constant. The setting is thread-local, so
+/// parallel tests do not affect each other.
 #[macro_export]
 macro_rules! switched_bugs {
     ($($(#[$doc:meta])* $bug:ident),* $(,)?) => {
-        /// Whether this build can be made to misbehave.
+        /// Whether this build supports bug injection.
         pub const PLANTED_BUGS: bool = cfg!(feature = "planted-bugs");
 
-        /// A mistake that can be turned on.
+        /// An injectable bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
         }
 
         impl Bug {
-            /// All of them.
             pub const ALL: &'static [Self] = &[$(Self::$bug),*];
         }
 
@@ -31,12 +30,12 @@ macro_rules! switched_bugs {
                 static ACTIVE: Cell<Option<Bug>> = const { Cell::new(None) };
             }
 
-            /// Turns one mistake on, or all off, for this thread.
+            /// Enables one bug, or disables all, on this thread.
             pub fn plant(bug: Option<Bug>) {
                 ACTIVE.set(bug);
             }
 
-            /// Whether this one is on.
+            /// Whether `bug` is enabled on this thread.
             #[must_use]
             pub fn active(bug: Bug) -> bool {
                 ACTIVE.get() == Some(bug)
@@ -46,7 +45,7 @@ macro_rules! switched_bugs {
         #[cfg(feature = "planted-bugs")]
         pub use switch::{active, plant};
 
-        /// Whether this one is on: never.
+        /// Always false, because bug injection is compiled out.
         #[cfg(not(feature = "planted-bugs"))]
         #[must_use]
         pub const fn active(_: Bug) -> bool {

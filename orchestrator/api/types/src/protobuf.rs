@@ -1,25 +1,24 @@
-//! The encoding of protobuf messages: fields with a number, one after the other (protobuf.dev/programming-guides/encoding).
+//! Minimal reader and writer for the protobuf wire format (protobuf.dev/programming-guides/encoding).
 
-/// The bytes end in the middle of something, or are none of protobuf's.
+/// The input is truncated or is not protobuf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Truncated;
 
-/// What a field holds. Its type says how that is meant.
+/// A raw field value, whose interpretation depends on the field's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WireValue<'a> {
     /// An integer or a bool.
     Number(u64),
     /// The bits of a float.
     Fixed(u64),
-    /// A text, bytes or a message.
+    /// A string, bytes or a message.
     Bytes(&'a [u8]),
 }
 
-/// The fields of a message, in their order, until the first that cannot be read.
+/// Iterator over a message's fields. Stops after the first malformed one.
 pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// Those of an encoded message.
     #[must_use]
     pub fn of(message: &'a [u8]) -> Self {
         Self(message)
@@ -48,7 +47,7 @@ impl<'a> Fields<'a> {
         Some(taken)
     }
 
-    /// Seven bits in each byte, the lowest first; the highest bit says whether there are more.
+    /// Reads a varint: seven bits per byte, least significant first, with the high bit as the continuation flag.
     fn number(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..u64::BITS).step_by(7) {
@@ -77,7 +76,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Numbers of a list that stand together in one field.
+/// Iterates over a packed repeated integer field.
 pub fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated>> {
     let mut numbers = Fields(bytes);
     std::iter::from_fn(move || {
@@ -92,12 +91,12 @@ pub fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated>> {
     })
 }
 
-/// One message, as far as it is written.
+/// A protobuf message under construction.
 #[derive(Clone, Default)]
 pub struct Message(Vec<u8>);
 
 impl Message {
-    /// A message that only holds another.
+    /// A message whose only field is another message.
     #[must_use]
     pub fn of(field: u32, inner: &Self) -> Self {
         let mut message = Self::default();
@@ -117,7 +116,7 @@ impl Message {
         self.0.extend_from_slice(&bits.to_le_bytes());
     }
 
-    /// Adds a text or bytes.
+    /// Adds a string or bytes.
     pub fn bytes(&mut self, field: u32, bytes: &[u8]) {
         self.varint(u64::from(field << 3 | 2));
         self.varint(bytes.len() as u64);
@@ -129,7 +128,7 @@ impl Message {
         self.bytes(field, &message.0);
     }
 
-    /// As it is sent.
+    /// Returns the encoded message.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
         self.0

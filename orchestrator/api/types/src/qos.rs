@@ -1,4 +1,4 @@
-//! Which quality of service a pod gets: who goes first when a node runs out of memory.
+//! Pod quality of service (QoS) classes, which determine the eviction order when a node runs out of memory.
 
 use std::fmt;
 
@@ -7,14 +7,14 @@ use serde_json::Value;
 use crate::object::list_at;
 use crate::quantity;
 
-/// From the class that is evicted last to the one that is evicted first.
+/// A pod's QoS class, ordered from evicted last to evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QosClass {
-    /// Every container has limits for CPU and memory, and requests as much.
+    /// Every container has CPU and memory limits, and equal requests.
     Guaranteed,
     /// Some container requests or limits something.
     Burstable,
-    /// No container says anything.
+    /// No container has requests or limits.
     BestEffort,
 }
 
@@ -29,7 +29,7 @@ impl QosClass {
         }
     }
 
-    /// The class of that name, as the API has given it to a pod when it was made.
+    /// Parses the class name that the API server assigned at pod creation.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Guaranteed, Self::Burstable, Self::BestEffort]
@@ -44,7 +44,7 @@ impl fmt::Display for QosClass {
     }
 }
 
-/// The class of a pod with this spec, by CPU and memory of its containers, or of the pod as a whole where that is given.
+/// Computes the QoS class from the containers' CPU and memory, or from pod-level resources if they are set.
 #[must_use]
 pub fn class_of(spec: &Value) -> QosClass {
     let whole = spec.get("resources").filter(|resources| !resources.is_null());
@@ -81,7 +81,7 @@ mod tests {
     use super::class_of;
 
     #[test]
-    fn quality_follows_limits_and_requests_of_all_containers() {
+    fn qos_class_follows_requests_and_limits_of_all_containers() {
         let class = |resources: &[Value]| {
             let containers: Vec<Value> =
                 resources.iter().map(|resources| json!({"resources": resources})).collect();

@@ -1,9 +1,8 @@
-//! Amounts of resources: `resource.Quantity` of Kubernetes.
+//! Resource quantities: Kubernetes' `resource.Quantity`.
 //!
-//! A quantity is a number with at most nine decimal places and a suffix: binary (`Ki` … `Ei`), decimal (`n`, `u`, `m`,
-//! none, `k` … `E`) or a decimal exponent (`e3`). It is held exactly, in billionths; finer parts are rounded away from zero,
-//! and what is beyond ±(2⁶³−1) is cut to it, as in Kubernetes. It is printed in canonical form: the largest suffix of its
-//! own family that leaves no fraction.
+//! A quantity is a number with at most nine decimal places and a suffix: binary (`Ki` … `Ei`), decimal (`n`, `u`, `m`, none, `k` … `E`) or
+//! a decimal exponent (`e3`). It is stored exactly, in billionths. As in Kubernetes, finer fractions are rounded away from zero and values
+//! are clamped to ±(2⁶³−1). The canonical form uses the largest suffix of the same family that leaves no fraction.
 
 #![allow(
     clippy::arithmetic_side_effects,
@@ -19,7 +18,7 @@ use std::ops::{Add, AddAssign, Sub, SubAssign};
 
 use serde_json::Value;
 
-/// Billionths in one.
+/// Billionths per unit.
 const NANO: i128 = 1_000_000_000;
 /// The largest magnitude, in billionths.
 const LIMIT: i128 = i64::MAX as i128 * NANO;
@@ -35,22 +34,22 @@ pub enum Format {
     DecimalExponent,
 }
 
-/// An exact amount. Equality and order are those of the amount; the format only matters in print.
+/// An exact quantity. The format affects only printing, not equality or ordering.
 #[derive(Debug, Clone, Copy)]
 pub struct Quantity {
     nanos: i128,
     format: Format,
 }
 
-/// A text that is not a quantity.
+/// A quantity parse error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// Not of the form of a quantity.
+    /// The string does not have quantity syntax.
     #[error(
         "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
     )]
     Form,
-    /// The number in front of the suffix cannot be read.
+    /// The numeric part is invalid.
     #[error("unable to parse numeric part of quantity")]
     Number,
     /// No such suffix.
@@ -59,13 +58,12 @@ pub enum QuantityError {
 }
 
 impl Quantity {
-    /// Nothing.
     pub const ZERO: Self = Self { nanos: 0, format: Format::DecimalSi };
 
-    /// Reads any well-formed quantity.
+    /// Parses a quantity.
     ///
     /// # Errors
-    /// When the text is not one; the message is Kubernetes'.
+    /// If the string is malformed. The message matches Kubernetes'.
     pub fn parse(text: &str) -> Result<Self, QuantityError> {
         parse::parse(text)
     }
@@ -76,7 +74,7 @@ impl Quantity {
         Self { nanos: i128::from(value) * NANO, format: Format::DecimalSi }
     }
 
-    /// A number of thousandths (of a processor, usually), in decimal format.
+    /// A number of thousandths (usually millicores), in decimal format.
     #[must_use]
     pub fn from_milli(milli: i64) -> Self {
         Self {
@@ -97,25 +95,23 @@ impl Quantity {
         self.scaled(NANO)
     }
 
-    /// The amount in thousandths, rounded up (away from zero); cut to the range of the type.
+    /// The amount in thousandths, rounded away from zero and clamped to the type's range.
     #[must_use]
     pub fn milli_value(self) -> i64 {
         self.scaled(NANO / 1000)
     }
 
-    /// Whether it is nothing.
     #[must_use]
     pub fn is_zero(self) -> bool {
         self.nanos == 0
     }
 
-    /// Whether it is below nothing.
     #[must_use]
     pub fn is_negative(self) -> bool {
         self.nanos < 0
     }
 
-    /// Whether it is a whole number.
+    /// Whether the quantity is an integer.
     #[must_use]
     pub fn is_whole(self) -> bool {
         self.nanos % NANO == 0
@@ -129,7 +125,7 @@ impl Quantity {
         Self { nanos: nanos.clamp(-LIMIT, LIMIT), ..self }
     }
 
-    /// The family of suffixes it is printed with.
+    /// The suffix family used for printing.
     #[must_use]
     pub fn format(self) -> Format {
         self.format
@@ -177,7 +173,7 @@ impl Ord for Quantity {
     }
 }
 
-/// A sum has the format of its first part, unless that is zero.
+/// A sum has the format of its left operand, unless that is zero.
 impl Add for Quantity {
     type Output = Self;
 
@@ -264,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_are_no_quantities_are_refused() {
+    fn malformed_quantities_are_rejected() {
         for text in [
             "", "a", "1.2.3", "1 Gi", "Gi", "1gi", "1KI", "--1", "1Kii", "1e1.5", ".", "+", "1k1",
             "０",
@@ -288,7 +284,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn printing_and_reading_gives_the_amount_back(number in -1_000_000_000i64..1_000_000_000, suffix in "(n|u|m||k|M|G|Ki|Mi|Gi|e-3|e3|E2)") {
+        fn quantity_round_trips_through_text(number in -1_000_000_000i64..1_000_000_000, suffix in "(n|u|m||k|M|G|Ki|Mi|Gi|e-3|e3|E2)") {
             let quantity = Quantity::parse(&format!("{number}{suffix}")).expect("a quantity");
             let printed = quantity.to_string();
             let again = Quantity::parse(&printed).expect("what we print");
@@ -305,7 +301,7 @@ mod tests {
         }
 
         #[test]
-        fn reading_never_panics(text in "\\PC{0,24}", near in "[+-]?[0-9.]{0,40}[eEinumkKMGTP]{0,3}[-+]?[0-9]{0,4}") {
+        fn quantity_parsing_never_panics(text in "\\PC{0,24}", near in "[+-]?[0-9.]{0,40}[eEinumkKMGTP]{0,3}[-+]?[0-9]{0,4}") {
             let _ = Quantity::parse(&text);
             if let Ok(quantity) = Quantity::parse(&near) {
                 prop_assert_eq!(Quantity::parse(&quantity.to_string()), Ok(quantity));

@@ -1,4 +1,4 @@
-//! What objects take of a ResourceQuota: which quotas look at an object, and how much of each amount it takes.
+//! ResourceQuota usage evaluation: which quotas match an object, and how much of each resource it uses.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use crate::quantity::{self, Quantity};
 use crate::requirements::{RequirementKind, ResourceAmounts, held};
 use crate::{GroupResource, ObjectKey, storage};
 
-/// Amounts that a quota can only count if every container says them.
+/// Resources that every container must specify if a quota limits them.
 const SAID_BY_EACH: [(&str, RequirementKind, &str); 6] = [
     ("cpu", RequirementKind::Requests, "cpu"),
     ("limits.cpu", RequirementKind::Limits, "cpu"),
@@ -18,7 +18,7 @@ const SAID_BY_EACH: [(&str, RequirementKind, &str); 6] = [
     ("requests.cpu", RequirementKind::Requests, "cpu"),
     ("requests.memory", RequirementKind::Requests, "memory"),
 ];
-/// Kinds that can be counted under their plain names too.
+/// Resources whose object count can also be limited by their unprefixed name.
 const PLAIN_NAMES: [&str; 7] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -29,10 +29,10 @@ const PLAIN_NAMES: [&str; 7] = [
     "services",
 ];
 
-/// Stands between the name of a class and what is limited of its claims.
+/// Separates the StorageClass name from the resource name in per-class quotas.
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
 
-/// What an object takes of a quota with this spec.
+/// An object's usage under a quota with this spec.
 #[must_use]
 pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let pod = (*resource == resources::PODS).then(|| PodScopes::of(at(object, &["spec"])));
@@ -45,7 +45,7 @@ pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> Resource
     taken
 }
 
-/// Whether a quota with these limits has to look at objects of a resource.
+/// Whether a quota with these limits tracks objects of a resource.
 #[must_use]
 pub fn concerns(hard: &ResourceAmounts, resource: &GroupResource) -> bool {
     if *resource == resources::PODS {
@@ -57,11 +57,11 @@ pub fn concerns(hard: &ResourceAmounts, resource: &GroupResource) -> bool {
     }
     let counted = format!("count/{resource}");
     let plain = resource.group.is_empty().then_some(&*resource.resource);
-    // `services.nodeports` is of `services`.
+    // `services.nodeports` belongs to `services`.
     hard.keys().any(|name| *name == counted || name.split('.').next() == plain)
 }
 
-/// Whether what an object takes can differ between these two states of it.
+/// Whether an update can change the object's quota usage.
 #[must_use]
 pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
     if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
@@ -71,7 +71,7 @@ pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
     may && (held(old) != held(new) || is_finished(old) != is_finished(new))
 }
 
-/// What an object takes, under all names by which a quota may limit it.
+/// An object's usage, under every name by which a quota can limit it.
 fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let one = Quantity::from_value(1);
     let mut usage = ResourceAmounts::from([(format!("count/{resource}"), one)]);
@@ -102,7 +102,7 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
     usage
 }
 
-/// What a claim takes. Who takes a request back pays for what the driver may be giving already.
+/// A PVC's usage. After a request is lowered, the size that the driver may already have allocated is still charged.
 fn of_claim(claim: &Value) -> ResourceAmounts {
     let given = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
     let size = storage::requested(claim).max(given.unwrap_or(Quantity::ZERO));
@@ -115,7 +115,7 @@ fn of_claim(claim: &Value) -> ResourceAmounts {
     usage
 }
 
-/// What a pod with this spec takes while it has not ended.
+/// The usage of a non-terminal pod with this spec.
 fn of_pod_spec(spec: &Value) -> ResourceAmounts {
     let mut usage = ResourceAmounts::from([("pods".to_owned(), Quantity::from_value(1))]);
     for (name, amount) in RequirementKind::Requests.of_pod(spec) {
@@ -131,24 +131,23 @@ fn of_pod_spec(spec: &Value) -> ResourceAmounts {
     usage
 }
 
-/// Whether all containers of a pod have ended for good.
+/// Whether a pod is in a terminal phase.
 fn is_finished(pod: &Value) -> bool {
     matches!(str_at(pod, &["status", "phase"]), Some("Failed" | "Succeeded"))
 }
 
-/// What tells pods apart for the scopes of quotas.
+/// The pod properties that quota scopes match.
 struct PodScopes {
-    /// It ends by itself, at a deadline.
+    /// The pod has an active deadline.
     terminating: bool,
     qos: QosClass,
     /// Empty for none.
     priority_class: String,
-    /// It wants to be near pods of other namespaces, or away from them.
+    /// The pod has cross-namespace affinity or anti-affinity.
     looks_abroad: bool,
 }
 
 impl PodScopes {
-    /// Of a pod with this spec.
     fn of(spec: &Value) -> Self {
         Self {
             terminating: i64_at(spec, &["activeDeadlineSeconds"]).is_some_and(|it| it >= 0),
@@ -199,7 +198,7 @@ fn looks_abroad(affinity: &Value) -> bool {
     })
 }
 
-/// Whether a quota with this spec counts an object: one with scopes counts pods only, and of them those in all its scopes.
+/// Whether a quota matches an object. A scoped quota matches only the pods that are in all its scopes.
 fn counts(quota: &Value, pod: Option<&PodScopes>) -> bool {
     let scopes = list_at(quota, &["scopes"]);
     let expressions = list_at(quota, &["scopeSelector", "matchExpressions"]);
@@ -212,7 +211,7 @@ fn counts(quota: &Value, pod: Option<&PodScopes>) -> bool {
     }
 }
 
-/// What the containers of a pod have to say because a quota limits it, and do not: `cpu for: a,b; memory for: b`.
+/// Lists the requests and limits that a quota requires but containers omit: `cpu for: a,b; memory for: b`.
 #[must_use]
 pub fn unsaid(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     let containers =
@@ -232,14 +231,14 @@ pub fn unsaid(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     (!missing.is_empty()).then(|| missing.join("; "))
 }
 
-/// `a=1,b=2`: as messages about quotas list amounts.
+/// Formats quantities for quota messages: `a=1,b=2`.
 #[must_use]
 pub fn list(amounts: &ResourceAmounts) -> String {
     let each = amounts.iter().map(|(name, amount)| format!("{name}={amount}"));
     each.collect::<Vec<_>>().join(",")
 }
 
-/// The keys of a namespace's quotas start with this.
+/// The storage key prefix of a namespace's quotas.
 #[must_use]
 pub fn prefix(namespace: &str) -> String {
     ObjectKey::prefix(&resources::RESOURCE_QUOTAS, Some(namespace))
@@ -258,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_counted_under_all_names_of_what_it_takes() {
+    fn pod_usage_is_counted_under_every_resource_name() {
         let container = json!({"name": "c", "resources": {
             "requests": {"cpu": "100m", "example.com/gpu": "1"}, "limits": {"cpu": "200m"},
         }});
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_with_scopes_counts_the_pods_in_all_of_them() {
+    fn scoped_quota_counts_only_pods_in_all_its_scopes() {
         let best_effort = PodScopes::of(&json!({"containers": [{}]}));
         let important = PodScopes::of(&json!({"containers": [{}], "priorityClassName": "high"}));
         let scoped = json!({"scopes": ["BestEffort", "NotTerminating"]});
@@ -296,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_limited_has_to_be_said_by_every_container() {
+    fn quota_requires_every_container_to_set_limited_resources() {
         let hard = amounts(&json!({"limits.cpu": "1", "requests.cpu": "1", "pods": "2"}));
         let said =
             json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1"}}, "name": "a"});

@@ -1,15 +1,15 @@
-//! Regular expressions as users write them: for Go (RE2). Schemas have them, and expressions in CEL.
+//! Translation of Go (RE2) regular expressions, as used in CRD schemas and CEL, to Rust syntax.
 //!
-//! Rust's read almost the same. Where they would not, the text is put into other words first: `\d`, `\w`, `\s` and `\b` know ASCII only,
-//! a brace that counts nothing is a brace, and in a class `[`, `&&` and `--` are what they look like.
+//! The syntaxes are nearly identical. In Go, `\d`, `\w`, `\s` and `\b` are ASCII-only, a brace that is not a repetition is a literal, and
+//! `[`, `&&` and `--` are literals inside a class.
 
-/// Go counts no further.
+/// Go's maximum repetition count.
 const REPETITIONS_MAX: u32 = 1000;
 
-/// The same expression in the words of the crate `regex`.
+/// Translates a pattern for the `regex` crate.
 ///
 /// # Errors
-/// Go would refuse it; in Go's words. What both refuse may be left to `regex`.
+/// If Go would reject the pattern, with Go's message. Errors that both detect may be left to `regex`.
 pub fn translate(mut rest: &str) -> Result<String, &'static str> {
     let mut out = String::new();
     while let Some(letter) = next(&mut rest) {
@@ -30,11 +30,11 @@ pub fn translate(mut rest: &str) -> Result<String, &'static str> {
 
 enum Item {
     Letter(char),
-    /// In our words.
+    /// Already translated syntax.
     Other(String),
 }
 
-/// Whether what follows a brace is `2}`, `2,}` or `2,5}`.
+/// Whether the text after a brace is a repetition: `2}`, `2,}` or `2,5}`.
 fn counts(rest: &str) -> Result<bool, &'static str> {
     let (inner, behind) =
         rest.split_at(rest.find(|it| !matches!(it, '0'..='9' | ',')).unwrap_or(0));
@@ -46,7 +46,7 @@ fn counts(rest: &str) -> Result<bool, &'static str> {
     if fits(least) && fits(most) { Ok(true) } else { Err("invalid repeat count") }
 }
 
-/// What follows a bracket.
+/// Translates a character class, starting after its opening bracket.
 fn class(rest: &mut &str, out: &mut String) -> Result<(), &'static str> {
     out.push_str(if skip(rest, "^") { "[^" } else { "[" });
     loop {
@@ -81,7 +81,7 @@ fn member(rest: &mut &str) -> Result<Item, &'static str> {
     }
 }
 
-/// What follows a backslash.
+/// Parses an escape sequence, starting after its backslash.
 fn escape(rest: &mut &str) -> Result<Item, &'static str> {
     const INVALID: &str = "invalid escape sequence";
     let code = |digits: &str, radix| {
@@ -118,7 +118,7 @@ fn escape(rest: &mut &str) -> Result<Item, &'static str> {
     })
 }
 
-/// What stands in braces, or else so many bytes.
+/// Takes an argument in braces, or else the next `bytes` bytes.
 fn argument<'a>(rest: &mut &'a str, bytes: usize) -> Option<&'a str> {
     let (argument, behind) =
         if skip(rest, "{") { rest.split_once('}')? } else { rest.split_at_checked(bytes)? };

@@ -1,4 +1,4 @@
-//! What a pod asks for: the sums of its containers' requests and limits.
+//! Effective resource requests and limits of a pod.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,20 +8,18 @@ use serde_json::Value;
 use crate::object::{at, child_mut, list_at, map_of};
 use crate::quantity::{self, Quantity};
 
-/// Amounts by the name of the resource.
+/// Quantities by resource name.
 pub type ResourceAmounts = BTreeMap<String, Quantity>;
 
-/// Which of the two a container's `resources` have.
+/// Selects the requests or the limits in a container's `resources`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequirementKind {
-    /// What it is sure to get.
     Requests,
-    /// What it gets at the most.
     Limits,
 }
 
 impl RequirementKind {
-    /// As in the field, and in the names of quotas.
+    /// The field name, which is also the prefix in quota resource names.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -30,14 +28,14 @@ impl RequirementKind {
         }
     }
 
-    /// What one container says.
+    /// One container's requests or limits.
     #[must_use]
     pub fn of_container(self, container: &Value) -> ResourceAmounts {
         amounts(at(container, &["resources", self.as_str()]))
     }
 
-    /// What a pod with this spec has: its containers together or, where larger, what an init container has beside the sidecars
-    /// started before it; plus its overhead. What the pod says as a whole takes the place of the sum.
+    /// A pod's effective requests or limits: the sum over its containers or, if larger, an init container plus the sidecars started before
+    /// it; plus the overhead. Pod-level resources replace the sum.
     #[must_use]
     pub fn of_pod(self, spec: &Value) -> ResourceAmounts {
         let mut total = ResourceAmounts::new();
@@ -58,7 +56,7 @@ impl RequirementKind {
         raise(&mut total, largest);
         total.extend(amounts(at(spec, &["resources", self.as_str()])));
         let overhead = amounts(at(spec, &["overhead"]));
-        // A limit that there is not is not raised by the overhead.
+        // Overhead is not added to an unset limit.
         let counts = |name: &String| self == Self::Requests || total.contains_key(name);
         let overhead = overhead.into_iter().filter(|(name, _)| counts(name)).collect();
         add(&mut total, overhead);
@@ -66,7 +64,7 @@ impl RequirementKind {
     }
 }
 
-/// The spec of a pod, with the size that its containers still have where a resize has not made them smaller yet.
+/// The pod's spec, with the containers' actual resources wherever a downward resize is still pending.
 #[must_use]
 pub fn held(pod: &Value) -> Cow<'_, Value> {
     let mut spec = Cow::Borrowed(at(pod, &["spec"]));
@@ -93,14 +91,14 @@ pub fn held(pod: &Value) -> Cow<'_, Value> {
     spec
 }
 
-/// The quantities of a map; what does not parse was refused before.
+/// Parses a map of quantities. Invalid values have already been rejected.
 #[must_use]
 pub fn amounts(map: &Value) -> ResourceAmounts {
     let entries = map.as_object().into_iter().flatten();
     entries.filter_map(|(name, amount)| Some((name.clone(), quantity::of(amount)?))).collect()
 }
 
-/// Adds amounts to others.
+/// Adds `more` to `to`, per resource.
 pub fn add(to: &mut ResourceAmounts, more: ResourceAmounts) {
     for (name, amount) in more {
         *to.entry(name).or_default() += amount;
@@ -114,7 +112,8 @@ fn raise(to: &mut ResourceAmounts, at_least: ResourceAmounts) {
     }
 }
 
-/// Whether a resource is one that administrators give to nodes, and that only the scheduler counts: `example.com/dongle`.
+/// Whether this is an extended resource such as `example.com/dongle`, which administrators advertise on nodes and only the scheduler
+/// accounts for.
 #[must_use]
 pub fn is_extended(resource: &str) -> bool {
     resource.contains('/')
@@ -127,7 +126,7 @@ mod tests {
     use super::RequirementKind;
 
     #[test]
-    fn a_pod_has_its_containers_together_or_its_largest_init_container() {
+    fn pod_request_is_container_sum_or_largest_init_container() {
         let cpu = |amount: &str| json!({"resources": {"requests": {"cpu": amount}}});
         let sum = |spec: &Value| RequirementKind::Requests.of_pod(spec)["cpu"].to_string();
         assert_eq!(sum(&json!({"containers": [cpu("100m"), cpu("200m")]})), "300m");

@@ -1,8 +1,8 @@
-//! What a kind of objects with a path is: its [`ResourceDefinition`], and the [`Resource`]s in which it is served.
+//! API resource definitions (the counterpart of Kubernetes' REST strategies): a kind's [`ResourceDefinition`], and the [`Resource`] for
+//! each served version.
 //!
-//! A definition holds everything that is particular to a kind; what handles requests reads it and matches on no name. The
-//! built-in ones are in [`crate::kinds`], a file for each. A custom kind is a definition like any other, made while the
-//! program runs.
+//! A definition holds all kind-specific behavior, so request handlers never match on kind names. The built-in definitions are in
+//! [`crate::kinds`], one per file. A custom resource uses an ordinary definition built at run time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,29 +19,29 @@ use crate::selector::Field;
 use crate::table::{self, Column};
 use crate::validation::Report;
 
-/// What can be asked of a resource.
+/// An API verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// POST.
     Create,
-    /// DELETE of one.
+    /// DELETE of one object.
     Delete,
-    /// DELETE of all.
+    /// DELETE of a collection.
     DeleteCollection,
-    /// GET of one.
+    /// GET of one object.
     Get,
-    /// GET of all.
+    /// GET of a collection.
     List,
     /// PATCH.
     Patch,
     /// PUT.
     Update,
-    /// GET that goes on.
+    /// Streaming GET.
     Watch,
 }
 
 impl Verb {
-    /// What most resources have.
+    /// The verbs that most resources support.
     pub const ALL: &'static [Self] = &[
         Self::Create,
         Self::Delete,
@@ -52,7 +52,7 @@ impl Verb {
         Self::Update,
         Self::Watch,
     ];
-    /// What parts of objects have that are read and written.
+    /// The verbs of a readable and writable subresource.
     pub const PART: &'static [Self] = &[Self::Get, Self::Patch, Self::Update];
 
     /// As discovery and the authorizer spell it.
@@ -71,43 +71,39 @@ impl Verb {
     }
 }
 
-/// Where objects are.
+/// The scope of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// In a namespace.
     Namespaced,
-    /// In the cluster.
     Cluster,
 }
 
-/// What stands below an object's path.
+/// A subresource, such as status or scale.
 #[derive(Debug, Clone)]
 pub struct Subresource {
-    /// As in the path.
+    /// The name in the URL path.
     pub name: &'static str,
-    /// What bodies and answers are; `None`: the object itself.
+    /// The kind of requests and responses, or `None` for the parent's kind.
     pub kind: Option<Arc<Kind>>,
-    /// What can be asked.
     pub verbs: &'static [Verb],
-    /// What it does.
     pub action: Action,
 }
 
 impl Subresource {
-    /// The status, which the system writes apart from what users ask for.
+    /// The status subresource, which the system writes separately from the spec.
     #[must_use]
     pub fn status() -> Self {
         Self { name: "status", kind: None, verbs: Verb::PART, action: Action::Part }
     }
 
-    /// The number of replicas.
+    /// The scale subresource.
     #[must_use]
     pub fn scale() -> Self {
         let kind = Some(Arc::new(Kind::built_in("autoscaling", "v1", "Scale")));
         Self { name: "scale", kind, verbs: Verb::PART, action: Action::Scale }
     }
 
-    /// What HTTP requests are passed on to; `action` says who that is.
+    /// An HTTP proxy subresource. `action` selects the target.
     #[must_use]
     pub fn proxy(action: Action) -> Self {
         const VERBS: &[Verb] = &[Verb::Create, Verb::Delete, Verb::Get, Verb::Patch, Verb::Update];
@@ -115,153 +111,144 @@ impl Subresource {
     }
 }
 
-/// What a subresource does.
+/// The operation that a subresource performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Reads and writes one part of the object: `status`, `finalize`.
     Part,
     /// Reads and writes the number of replicas.
     Scale,
-    /// Puts a pod on a node.
+    /// Binds a pod to a node.
     Bind,
-    /// Deletes a pod if nothing is against it.
+    /// Evicts a pod, if the eviction is allowed.
     Evict,
-    /// Gives a token of a ServiceAccount.
+    /// Issues a ServiceAccount token.
     IssueToken,
     /// Sends a container's log.
     Log,
-    /// Runs a program in a container.
+    /// Runs a command in a container.
     Exec,
-    /// Joins a container's program.
+    /// Attaches to a container's process.
     Attach,
     /// Connects to ports of a pod.
     PortForward,
-    /// Passes a request on to a pod.
+    /// Proxies a request to a pod.
     PodProxy,
-    /// Passes a request on to a pod of a Service.
+    /// Proxies a request to a pod of a Service.
     ServiceProxy,
-    /// Answers a request as the agent of a node does.
+    /// Serves the node agent's (kubelet) API.
     NodeProxy,
-    /// Sends what a machine said while it booted, and since.
+    /// Sends a machine's log, starting from boot.
     MachineLog,
-    /// Tells how a machine is, in its own words.
+    /// Returns a machine's own health report.
     MachineReport,
-    /// Sends the files of the audit log that a machine has.
+    /// Sends a machine's audit log files.
     MachineAudit,
-    /// Tells which packets a machine's filter has dropped lately.
+    /// Lists the packets recently dropped by a machine's packet filter.
     MachineDrops,
-    /// Puts an image of the operating system into a machine's other slot.
+    /// Writes an OS image to a machine's inactive boot slot.
     MachineImage,
-    /// Puts images of containers on a machine, says which are there, or lets one go.
+    /// Loads, lists or unpins container images on a machine.
     MachineContainerImages,
-    /// Tells a machine's config, has it try another, or keep that.
+    /// Reads the machine config, applies a new one on trial, or confirms it.
     MachineConfig,
-    /// Has a machine forget what is on its disk.
+    /// Wipes a machine's disk contents.
     MachineReset,
-    /// Gives a person a certificate for a key.
+    /// Issues a client certificate for a user's key.
     PersonCertificate,
 }
 
-/// How deletions go.
+/// The deletion strategy of a kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deletion {
-    /// At once, unless there are finalizers.
+    /// Deleted immediately, unless there are finalizers.
     Immediate,
-    /// The same, and what it owns stays unless the request says otherwise.
+    /// Deleted immediately unless there are finalizers, and dependents are orphaned by default.
     Orphaning,
-    /// A pod that runs gets time to end.
+    /// Graceful termination of a running pod.
     Grace,
-    /// A namespace is emptied first, and says so in its phase.
+    /// A namespace is marked Terminating and emptied first.
     Namespace,
-    /// A CustomResourceDefinition gets a finalizer, which keeps it until its objects have gone.
+    /// A CustomResourceDefinition gets a finalizer that holds it until its custom resources are deleted.
     Definition,
 }
 
-/// What somebody wants to know by an object that is not stored. Most are made, and answered in their status.
+/// The query that a virtual (unstored) resource represents. Most are reviews: the client creates one and gets the result in its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReviewKind {
-    /// Who they are.
+    /// The caller's identity.
     Identity,
-    /// Whether they may do something.
+    /// An authorization check for the caller.
     Access,
-    /// Whether somebody else may.
+    /// An authorization check for another subject.
     AccessOf,
-    /// What they may do in a namespace.
+    /// The caller's permissions in a namespace.
     Rules,
-    /// Whose a token is: the question of those who were shown it.
+    /// Authentication of a token on behalf of the server that received it.
     Token,
-    /// What a node or a pod uses: asked by reading.
+    /// The resource usage of a node or a pod, computed on read.
     Usage,
-    /// What is wrong: asked by reading.
+    /// Diagnoses, computed on read.
     Trouble,
 }
 
-/// The way between the stored form and another.
+/// Conversion between the storage version and another served version.
 #[derive(Debug, Clone, Copy)]
 pub struct Conversion {
-    /// From the stored form to this one.
     pub from_storage: fn(&Value) -> Value,
-    /// From this form to the stored one.
     pub to_storage: fn(&Value) -> Value,
 }
 
 /// One version in which objects are served.
 #[derive(Debug, Clone)]
 pub struct ServedVersion {
-    /// What objects of this form are.
     pub kind: Arc<Kind>,
-    /// `None` for the stored form.
+    /// `None` for the storage version.
     pub conversion: Option<Conversion>,
-    /// By what objects can be selected, beside name and namespace.
+    /// The selectable fields, in addition to name and namespace.
     pub fields: Vec<Field>,
 }
 
-/// What objects are called in paths and on command lines.
+/// The names of a resource in URL paths and on command lines.
 #[derive(Debug, Clone)]
 pub struct Names {
     /// Group and plural name under which objects are stored.
     pub resource: GroupResource,
-    /// For one.
     pub singular: Name,
-    /// For people in a hurry.
+    /// Short names for kubectl.
     pub short: Vec<Name>,
-    /// `all`.
+    /// Categories, such as `all`.
     pub categories: Vec<Name>,
 }
 
-/// Everything that is particular to a kind of objects that have a path.
+/// All kind-specific behavior of an API resource.
 #[derive(Clone)]
 pub struct ResourceDefinition {
-    /// What they are called.
     pub names: Names,
-    /// Where they are.
     pub scope: Scope,
-    /// In which versions they are served, the stored one first.
+    /// The served versions, with the storage version first.
     pub forms: Vec<ServedVersion>,
-    /// What can be asked of them.
     pub verbs: &'static [Verb],
-    /// What stands below them.
     pub subresources: Vec<Subresource>,
-    /// How deletions go.
     pub deletion: Deletion,
-    /// What its objects ask; `None`: they are stored.
+    /// The query of a virtual resource, or `None` if objects are stored.
     pub question: Option<ReviewKind>,
     /// Whether an update may leave out the resourceVersion.
     pub unconditional_update: bool,
-    /// Whether a deletion is answered with the object instead of a Status.
+    /// Whether a delete returns the object instead of a Status.
     pub returns_deleted: bool,
-    /// Whether `metadata.generation` counts the changes that somebody has to act upon.
+    /// Whether `metadata.generation` tracks changes to the desired state.
     pub counts_generations: bool,
-    /// How strategic merge patches treat lists of its types.
+    /// The strategic merge patch strategies of the kind's types.
     pub merge_marks: &'static [MergeMarker],
-    /// What its values mean.
+    /// Defaulting, validation and table output.
     pub rules: Arc<dyn Rules>,
-    /// What more there is to say of a version of a custom kind.
+    /// Additional settings of a custom resource version.
     pub custom: Option<Arc<crd::Version>>,
 }
 
 impl ResourceDefinition {
-    /// Namespaced objects that are only data, in the one version v1.
+    /// Defines a plain namespaced built-in resource with the single version v1.
     #[must_use]
     pub fn new(resource: GroupResource, kind: &'static str, rules: impl Rules + 'static) -> Self {
         let Name::Borrowed(group) = &resource.group else {
@@ -271,7 +258,7 @@ impl ResourceDefinition {
         Self::of(resource, kind, rules)
     }
 
-    /// The same of a kind with a schema of its own, as custom ones have it.
+    /// Defines a plain namespaced resource from a kind with its own schema, such as a custom resource.
     #[must_use]
     pub fn of(resource: GroupResource, kind: Kind, rules: impl Rules + 'static) -> Self {
         let kind = Arc::new(kind);
@@ -293,7 +280,7 @@ impl ResourceDefinition {
         }
     }
 
-    /// Objects that ask something, and can only be made.
+    /// Defines a create-only review resource.
     #[must_use]
     pub fn question(resource: GroupResource, kind: &'static str, question: ReviewKind) -> Self {
         Self {
@@ -304,7 +291,7 @@ impl ResourceDefinition {
         }
     }
 
-    /// Objects that are measured when somebody reads them.
+    /// Defines a metrics resource that is computed on read.
     #[must_use]
     pub fn measured(
         resource: GroupResource,
@@ -318,28 +305,28 @@ impl ResourceDefinition {
         }
     }
 
-    /// The same with short names.
+    /// Sets the short names.
     #[must_use]
     pub fn short(mut self, names: &[&'static str]) -> Self {
         self.names.short = names.iter().map(|name| Name::Borrowed(*name)).collect();
         self
     }
 
-    /// The same, shown by `kubectl get all`.
+    /// Includes the resource in `kubectl get all`.
     #[must_use]
     pub fn in_all(mut self) -> Self {
         self.names.categories = vec![Name::Borrowed("all")];
         self
     }
 
-    /// The same with fields that objects can be selected by.
+    /// Sets the fields that field selectors support.
     #[must_use]
     pub fn selectable(mut self, fields: Vec<Field>) -> Self {
         self.forms[0].fields = fields;
         self
     }
 
-    /// Whether objects have a status, written apart.
+    /// Whether the resource has a status subresource.
     #[must_use]
     pub fn has_status(&self) -> bool {
         self.subresources.iter().any(|part| part.name == "status")
@@ -352,60 +339,60 @@ impl fmt::Debug for ResourceDefinition {
     }
 }
 
-/// What the values of a kind mean. All objects are in their stored form. What is not said here is right for an object that
-/// is only data.
+/// Kind-specific defaulting, update strategy, validation and table output. All objects are in the storage version. The default methods suit
+/// a plain data object.
 pub trait Rules: Send + Sync {
-    /// Sets what fields hold when nobody says, as Kubernetes does while it decodes an object. Idempotent.
+    /// Applies defaults, as Kubernetes does during decoding. Idempotent.
     fn set_defaults(&self, object: &mut Value) {
         let _ = object;
     }
 
-    /// Brings a new object into its first state: no status but the initial one.
+    /// Prepares a new object by resetting its status to the initial one.
     fn prepare_create(&self, object: &mut Value) {
         let _ = object;
     }
 
-    /// Keeps in a changed object what only the server changes. (The status is kept already.)
+    /// Preserves server-managed fields in an update. The status is already preserved.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         let _ = (new, old);
     }
 
-    /// Keeps in an object of which a part was written what that part does not say. Of `status`, all but the status is kept already.
+    /// Preserves the fields that a subresource update must not change. For `status`, everything outside the status is already preserved.
     fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
         let _ = (part, new, old);
     }
 
-    /// The fields of the metadata that are written with the status, beside annotations.
+    /// The metadata fields that a status update may change, in addition to annotations.
     fn metadata_of_status(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Whether a change is one that somebody has to act upon.
+    /// Whether an update changes the desired state.
     fn needs_action(&self, new: &Value, old: &Value) -> bool {
         new.get("spec") != old.get("spec")
     }
 
-    /// The reasons why a text cannot be the name of an object.
+    /// Validates an object name and returns the errors.
     fn name_reasons(&self, name: &str) -> Vec<String> {
         names::dns_subdomain(name)
     }
 
-    /// Reports what speaks against an object, in the place of `old` if there is one. Metadata is checked already.
+    /// Validates an object. `old` is the stored object in an update. Metadata is already validated.
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let _ = (report, object, old);
     }
 
-    /// Reports what speaks against the status of an object. Statuses are written by the system, which is trusted with most.
+    /// Validates an object's status. Checks are light, because system components write it.
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let _ = (report, object);
     }
 
-    /// Reports what speaks against an object of which a part was written, in the place of `old`.
+    /// Validates a subresource update against the stored object `old`.
     fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
         let _ = (report, part, object, old);
     }
 
-    /// The columns of its table; the first names the object, except for events.
+    /// The table columns. The first is the name, except for Events.
     fn columns(&self) -> Vec<Column> {
         vec![table::NAME, table::AGE]
     }
@@ -416,7 +403,7 @@ pub trait Rules: Send + Sync {
     }
 }
 
-/// Rules of a kind that is only data.
+/// The rules of a plain data kind.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRules;
 
@@ -425,17 +412,16 @@ impl Rules for DefaultRules {}
 /// A kind as it is served in one version.
 #[derive(Clone)]
 pub struct Resource {
-    /// What it is.
     pub definition: Arc<ResourceDefinition>,
-    /// What its objects say that they are.
+    /// The group, version and kind of the served objects.
     pub kind: Arc<Kind>,
-    /// Group and plural name in its paths.
+    /// The group and plural name in URL paths.
     pub names: GroupResource,
     form: usize,
 }
 
 impl Resource {
-    /// All versions of a kind, the stored one first.
+    /// All versions of a kind, with the storage version first.
     #[must_use]
     pub fn all_of(definition: &Arc<ResourceDefinition>) -> Vec<Arc<Self>> {
         let served = |(form, it): (usize, &ServedVersion)| {
@@ -447,43 +433,41 @@ impl Resource {
         definition.forms.iter().enumerate().map(served).collect()
     }
 
-    /// Under which names its objects are stored.
+    /// The group and resource under which objects are stored.
     #[must_use]
     pub fn stored_as(&self) -> &GroupResource {
         &self.definition.names.resource
     }
 
-    /// Whether this is the form in which its objects are stored.
+    /// Whether this is the storage version.
     #[must_use]
     pub fn is_stored_form(&self) -> bool {
         self.form == 0 && self.definition.custom.as_ref().is_none_or(|version| version.stored)
     }
 
-    /// How to get from the stored form to this one, if they differ.
+    /// The conversion to and from the storage version, if they differ.
     #[must_use]
     pub fn conversion(&self) -> Option<Conversion> {
         self.definition.forms.get(self.form)?.conversion
     }
 
-    /// By what its objects can be selected, beside name and namespace.
+    /// The selectable fields, in addition to name and namespace.
     #[must_use]
     pub fn fields(&self) -> &[Field] {
         self.definition.forms.get(self.form).map_or(&[], |form| &form.fields)
     }
 
-    /// What its values mean.
     #[must_use]
     pub fn rules(&self) -> &dyn Rules {
         &*self.definition.rules
     }
 
-    /// Whether its objects live in namespaces.
     #[must_use]
     pub fn namespaced(&self) -> bool {
         self.definition.scope == Scope::Namespaced
     }
 
-    /// Whether a verb can be asked.
+    /// Whether the resource supports a verb.
     #[must_use]
     pub fn has(&self, verb: Verb) -> bool {
         self.definition.verbs.contains(&verb)
@@ -495,7 +479,7 @@ impl Resource {
         self.definition.subresources.iter().find(|part| part.name == name)
     }
 
-    /// The cells of an object's row, one for each of the rules' columns. The object is in this form.
+    /// The table cells of an object in this version, one per column.
     #[must_use]
     pub fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         match self.conversion() {

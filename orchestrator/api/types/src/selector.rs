@@ -1,4 +1,4 @@
-//! Selectors: by labels, and by the few fields that each kind offers.
+//! Label selectors and field selectors.
 
 mod field;
 mod label;
@@ -7,7 +7,7 @@ mod label_parser;
 pub use field::{Field, FieldSelector};
 pub use label::{LabelSelector, Operator, Requirement};
 
-/// A selector that cannot be understood; the text is for the client.
+/// An invalid selector. The message is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SelectorError(pub(crate) String);

@@ -1,56 +1,49 @@
-//! One call of the API, as data.
+//! API write requests represented as data.
 //!
-//! Controllers plan steps, and the parts of a node make them; `podium_api::step_executor` carries them out through the same pipeline
-//! that serves every other client, so validation, admission and the authorizer see them all.
+//! Controllers and node components produce steps. `podium_api::step_executor` executes them through the same pipeline as any other client's
+//! requests, so validation, admission and authorization apply.
 
 use serde_json::Value;
 
 use crate::{GroupResource, ObjectKey};
 
-/// How the dependents of a deleted object are treated.
+/// The deletion propagation policy for an object's dependents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
-    /// The object goes at once, the collector removes its dependents afterwards.
+    /// The object is deleted immediately, and the garbage collector deletes its dependents afterwards.
     Background,
-    /// The object stays, marked, until its blocking dependents are gone.
+    /// The object stays terminating until its blocking dependents are deleted.
     Foreground,
-    /// Dependents stay, without the reference.
+    /// Dependents are kept, and their owner reference is removed.
     Orphan,
 }
 
-/// One call of the API.
+/// One API write request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Create `object`. Its name is set and is a function of the decision, so making the same decision twice is refused as
-    /// `AlreadyExists`.
+    /// Creates `object`. Its name is deterministic, so a repeated decision fails with `AlreadyExists`.
     Create {
-        /// The resource to create it in.
         resource: GroupResource,
-        /// The whole object; `metadata.namespace` says where.
+        /// The full object, including `metadata.namespace`.
         object: Value,
     },
-    /// Replace the object, or its subresource, if it is still as it was: `object` carries uid and resourceVersion.
+    /// Replaces the object or a subresource. The UID and resourceVersion in `object` are preconditions.
     Update {
-        /// The object.
         key: ObjectKey,
         /// `status`, `finalize`; `None` for the object itself.
         subresource: Option<&'static str>,
-        /// The whole object.
         object: Value,
     },
-    /// JSON merge patch (RFC 7386). It always carries `metadata.uid`, and `metadata.resourceVersion` where what it sets was
-    /// decided from what was there; without one it applies to whatever the object is now.
+    /// Applies a JSON merge patch (RFC 7386). The patch always includes `metadata.uid`. It includes `metadata.resourceVersion` if it
+    /// depends on the observed state, and otherwise applies to the latest version.
     Patch {
-        /// The object.
         key: ObjectKey,
         /// As for [`Step::Update`].
         subresource: Option<&'static str>,
-        /// The patch.
         patch: Value,
     },
     /// Delete the object if it still has this uid.
     Delete {
-        /// The object.
         key: ObjectKey,
         /// Precondition.
         uid: String,
@@ -59,26 +52,21 @@ pub enum Step {
         /// `DeleteOptions.propagationPolicy`.
         propagation: Propagation,
     },
-    /// Delete a pod if it still has this uid and its disruption budget can spare it.
+    /// Evicts a pod if it still has this UID and its PodDisruptionBudget allows it.
     Evict {
-        /// The pod.
         pod: ObjectKey,
         /// Precondition.
         uid: String,
     },
-    /// Put pods on nodes. One that is refused does not keep the others from being bound.
-    Bind {
-        /// Which pod goes where.
-        pods: Vec<Binding>,
-    },
+    /// Binds pods to nodes. A rejected binding does not block the others.
+    Bind { pods: Vec<Binding> },
 }
 
-/// A pod, and the node that it goes to.
+/// The assignment of a pod to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binding {
-    /// The pod.
     pub pod: ObjectKey,
-    /// It is bound only if it has this uid (empty: whatever it has), and is neither bound nor terminating yet.
+    /// UID precondition; empty matches any. The pod must also be neither bound nor terminating.
     pub uid: String,
     /// Name of the node.
     pub node: String,

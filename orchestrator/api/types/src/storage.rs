@@ -1,13 +1,13 @@
-//! What all who deal with claims and volumes have to agree on: the names of Kubernetes' annotations and finalizers, and what
-//! follows from the objects.
+//! Shared helpers for PersistentVolumeClaims (PVCs) and PersistentVolumes (PVs): Kubernetes' annotation and finalizer names, and properties
+//! derived from the objects.
 //!
 //! ```text
-//!   pod ──names──► claim ◄──bound──► volume ──listed in──► Node.status.volumesAttached   "may open it"
-//!                    │                  ▲                  Node.status.volumesInUse      "has it open, or is about to"
-//!                    └─ class ─► provisioner
+//!   pod ──uses──► PVC ◄──bound──► PV ──listed in──► Node.status.volumesAttached   the node may open the volume
+//!                  │              ▲                 Node.status.volumesInUse      the node has opened it or is about to
+//!                  └─ class ─► provisioner
 //! ```
 //!
-//! Who binds and attaches is `podium_controllers::storage`; `docs/volumes.md` tells the whole story.
+//! Binding and attachment are in `podium_controllers::storage`. See also `docs/volumes.md`.
 
 use std::fmt::Write as _;
 
@@ -17,38 +17,38 @@ use sha2::{Digest as _, Sha256};
 use crate::object::{self, at, list_at, str_at};
 use crate::quantity::{self, Quantity};
 
-/// On a class, `true`: claims that name none get it.
+/// StorageClass annotation, set to `true` on the default class.
 pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
-/// The same under its older name.
+/// The beta name of the default class annotation.
 pub const DEFAULT_CLASS_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
-/// On a claim or a volume: its class, as manifests said it before there was a field.
+/// The legacy annotation form of storageClassName on a PVC or a PV.
 pub const CLASS_BETA: &str = "volume.beta.kubernetes.io/storage-class";
-/// On a claim: the provisioner that is asked to make its volume.
+/// PVC annotation with the provisioner that should create its volume.
 pub const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// The same under its older name, which provisioners still look for.
+/// The beta name of the provisioner annotation, which provisioners still read.
 pub const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// On a claim: the node that the scheduler wants its volume for. A provisioner that cannot serve there takes it away.
+/// PVC annotation with the node that the scheduler selected. A provisioner that cannot serve that node removes it.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On a volume: the provisioner that has made it, and deletes it.
+/// PV annotation with the provisioner that created the volume and will delete it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// On a claim: it has had its volume. It never gets another.
+/// PVC annotation that records a completed binding. The PVC is never bound to another volume.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// On a claim or a volume: the cluster has chosen its counterpart, and no user.
+/// PVC or PV annotation that marks a binding chosen by the controller rather than by a user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
-/// The finalizer that keeps a claim while a pod uses it.
+/// The finalizer that protects a PVC while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
-/// The finalizer that keeps a volume while a claim has it.
+/// The finalizer that protects a PV while it is bound.
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
-/// The finalizer that keeps a VolumeAttributesClass while a claim or a volume names it.
+/// The finalizer that protects a VolumeAttributesClass while a PVC or a PV references it.
 pub const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
 
-/// The provisioner of a class whose volumes are all made by hand.
+/// The provisioner name of a class whose volumes are all statically provisioned.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-/// The taint by which an administrator says that a node is switched off, and has nothing open.
+/// The taint with which an administrator declares that a node is powered off and has no volumes open.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The access modes, and how tables shorten them.
+/// The access modes and their table abbreviations.
 pub const ACCESS_MODES: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
     ("ReadOnlyMany", "ROX"),
@@ -56,7 +56,7 @@ pub const ACCESS_MODES: [(&str, &str); 4] = [
     ("ReadWriteOncePod", "RWOP"),
 ];
 
-/// The claim behind one of the volumes of a pod, if it has one.
+/// The name of the PVC behind a pod's volume, if there is one.
 #[must_use]
 pub fn claim_name(pod: &str, volume: &Value) -> Option<String> {
     if volume["ephemeral"].is_object() {
@@ -65,7 +65,7 @@ pub fn claim_name(pod: &str, volume: &Value) -> Option<String> {
     str_at(volume, &["persistentVolumeClaim", "claimName"]).map(str::to_owned)
 }
 
-/// The claim that is made for a pod's volume of the source `ephemeral`.
+/// The name of the PVC created for a pod's `ephemeral` volume.
 #[must_use]
 pub fn ephemeral_claim_name(pod: &str, volume: &str) -> String {
     format!("{pod}-{volume}")
@@ -78,26 +78,26 @@ pub fn claims_of(pod: &Value) -> Vec<String> {
     volumes.filter_map(|volume| claim_name(object::name(pod), volume)).collect()
 }
 
-/// Whether a claim was made for this pod. An ephemeral volume must not use another that happens to have its name.
+/// Whether a PVC was created for this pod. An ephemeral volume must not use an unrelated PVC with the same name.
 #[must_use]
 pub fn is_owned_by(claim: &Value, pod_uid: &str) -> bool {
     object::controller_of(claim).is_some_and(|owner| owner.uid == pod_uid)
 }
 
-/// The class of a claim or a volume; empty for none.
+/// The StorageClass of a PVC or a PV; empty for none.
 #[must_use]
 pub fn class_of(object: &Value) -> &str {
     let named = || str_at(object, &["spec", "storageClassName"]);
     object::annotation(object, CLASS_BETA).or_else(named).unwrap_or_default()
 }
 
-/// Whether a claim says anything of a class, if only that it wants none. One that does not gets the default.
+/// Whether a PVC specifies a class, even an empty one. Otherwise it gets the default class.
 #[must_use]
 pub fn names_class(claim: &Value) -> bool {
     claim["spec"]["storageClassName"].is_string() || object::annotation(claim, CLASS_BETA).is_some()
 }
 
-/// Whether a class is marked as the default. Of several, the newest is.
+/// Whether a class is marked as the default. If several are, the newest applies.
 #[must_use]
 pub fn is_default(class: &Value) -> bool {
     [DEFAULT_CLASS, DEFAULT_CLASS_BETA]
@@ -105,19 +105,19 @@ pub fn is_default(class: &Value) -> bool {
         .any(|it| object::annotation(class, it) == Some("true"))
 }
 
-/// How much a claim asks for.
+/// A PVC's requested storage.
 #[must_use]
 pub fn requested(claim: &Value) -> Quantity {
     quantity::of(at(claim, &["spec", "resources", "requests", "storage"])).unwrap_or(Quantity::ZERO)
 }
 
-/// How large a volume is.
+/// A PV's capacity.
 #[must_use]
 pub fn capacity(volume: &Value) -> Quantity {
     quantity::of(at(volume, &["spec", "capacity", "storage"])).unwrap_or(Quantity::ZERO)
 }
 
-/// Whether a claim or a volume is a device, and no file system.
+/// Whether a PVC or a PV is a raw block volume.
 #[must_use]
 pub fn is_block(object: &Value) -> bool {
     str_at(object, &["spec", "volumeMode"]) == Some("Block")
@@ -130,14 +130,14 @@ pub fn is_shared(volume: &Value) -> bool {
     modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
 }
 
-/// Whether a volume and a claim name each other. One side alone is a wish, which anybody can write.
+/// Whether a PV and a PVC reference each other. A one-sided reference is only a request, which any user can write.
 #[must_use]
 pub fn is_bound_to(volume: &Value, claim: &Value) -> bool {
     str_at(volume, &["spec", "claimRef", "uid"]) == Some(object::uid(claim))
         && str_at(claim, &["spec", "volumeName"]) == Some(object::name(volume))
 }
 
-/// What a volume is called in the status of a node. Folders and disks of the machine itself have no such name: nobody else can open them.
+/// A volume's unique name in a Node's status. Node-local directories and disks have none, because no other node can open them.
 #[must_use]
 pub fn unique_name(volume: &Value) -> Option<String> {
     let (spec, name) = (&volume["spec"], object::name(volume));
@@ -157,7 +157,7 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     })
 }
 
-/// Whether the volumes of a driver are attached before they are opened. They are, unless its CSIDriver says otherwise.
+/// Whether a driver's volumes must be attached before use. True unless its CSIDriver disables it.
 #[must_use]
 pub fn needs_attachment(driver: Option<&Value>) -> bool {
     driver.is_none_or(|driver| driver["spec"]["attachRequired"] != false)
@@ -170,14 +170,14 @@ mod tests {
     use super::{attachment_name, claims_of, class_of, is_bound_to, unique_name};
 
     #[test]
-    fn an_attachment_is_named_by_the_hash_of_handle_driver_and_node() {
+    fn attachment_name_is_hash_of_handle_driver_and_node() {
         // The hash of "abc" in FIPS 180-2.
         let name = "csi-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(attachment_name("b", "a", "c"), name);
     }
 
     #[test]
-    fn a_pod_has_the_claims_that_it_names_and_those_that_are_made_for_it() {
+    fn pod_claims_include_referenced_and_ephemeral_pvcs() {
         let pod = json!({"metadata": {"name": "db"}, "spec": {"volumes": [
             {"name": "a", "persistentVolumeClaim": {"claimName": "data"}},
             {"name": "b", "emptyDir": {}},
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_takes_both_sides() {
+    fn binding_requires_references_in_both_directions() {
         let claim = |uid| json!({"metadata": {"uid": uid}, "spec": {"volumeName": "v"}});
         let volume =
             json!({"metadata": {"name": "v"}, "spec": {"claimRef": {"uid": "1"}, "nfs": {}}});

@@ -1,7 +1,8 @@
-//! What the server itself sets or keeps when an object is made or changed, before validation.
+//! Create and update strategy: the fields that the server sets or preserves before validation (the counterpart of PrepareForCreate and
+//! PrepareForUpdate).
 //!
-//! The main path of an object writes its spec, `/status` its status; the other half is always the stored one.
-//! `metadata.generation` counts the changes that someone has to act upon. What is particular to a kind is in its rules.
+//! The main resource writes the spec and `/status` writes the status; each preserves the other. `metadata.generation` counts changes to the
+//! desired state. Kind-specific behavior is in the kind's rules.
 
 use serde_json::{Map, Value};
 
@@ -9,15 +10,15 @@ use crate::object::{self, at, map_of, metadata_mut};
 use crate::resource::ResourceDefinition;
 use crate::schema::without_zeros;
 
-/// Brings a new object into its first state: no status but the initial one, generation 1.
+/// Prepares a new object with its initial status and generation 1.
 pub fn prepare_create(definition: &ResourceDefinition, object: &mut Value) {
     let first = definition.counts_generations.then(|| 1.into());
     object::set_metadata(object, "generation", first);
     definition.rules.prepare_create(object);
 }
 
-/// Combines a changed object with the stored one: on the main path (`None`) the status is kept, on `Some("status")` all but
-/// the status. What other parts say is known by the rules of the kind.
+/// Merges an update with the stored object. The main resource (`None`) preserves the status, and `Some("status")` preserves everything
+/// else. The kind's rules handle other subresources.
 pub fn prepare_update(
     definition: &ResourceDefinition,
     new: &mut Value,
@@ -44,7 +45,7 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
         let said = |object| without_zeros(&definition.forms[0].kind.schema, object);
         let (wanted, before) = (said(new), said(old));
         if wanted["spec"] == before["spec"] {
-            // Who writes an object back as it was has not changed it.
+            // Writing back a semantically equal spec is not a change.
             keep(map_of(new), old, "spec");
         }
         let more = i64::from(definition.rules.needs_action(&wanted, &before));
@@ -55,13 +56,13 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     object::set_metadata(new, "generation", generation);
 }
 
-/// All of the stored object but the status, what a client notes in annotations, and these fields of the metadata.
+/// Restores everything from the stored object except the status, the annotations and the metadata fields in `more`.
 fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
     let map = map_of(new);
     let metadata = map.remove("metadata").unwrap_or_default();
     map.retain(|field, _| field == "status" || old.get(field).is_some());
     for (field, value) in old.as_object().into_iter().flatten() {
-        // Most clients send the rest as it is, and to see that costs less than a copy.
+        // Most clients send the other fields unchanged, and comparing is cheaper than copying.
         if field != "status" && map.get(field) != Some(value) {
             map.insert(field.clone(), value.clone());
         }
@@ -71,7 +72,7 @@ fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
     }
 }
 
-/// Makes a field what it is in another object, or takes it away if it is not there.
+/// Copies a field from `other`, or removes it if `other` lacks it.
 pub(crate) fn keep(map: &mut Map<String, Value>, other: &Value, field: &str) {
     match other.get(field) {
         Some(value) => {

@@ -1,7 +1,7 @@
-//! Objects as rows of a table, as `kubectl get` shows them: what the columns of all kinds are made with.
+//! Shared helpers for the server-side Table output that `kubectl get` shows.
 //!
-//! Columns of priority above 0 are only shown with `-o wide`. Cells are numbers, booleans or texts, one per column. Which
-//! columns a kind has is said by its rules.
+//! Columns with a priority above 0 appear only with `-o wide`. Each cell is a number, a boolean or a string. Each kind's rules define its
+//! columns.
 
 mod age;
 
@@ -21,14 +21,14 @@ pub(crate) const UNSET: &str = "<unset>";
 /// One column of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Column {
-    /// Its heading; clients write it in capitals.
+    /// The heading, which clients print in upper case.
     pub name: Name,
     /// `string`, `integer` or `boolean`.
     #[serde(rename = "type")]
     pub kind: &'static str,
     /// `name` for the column that names the object, else empty.
     pub format: &'static str,
-    /// What it shows.
+    /// A description of the column's content.
     pub description: Name,
     /// 0: always shown.
     pub priority: i32,
@@ -47,18 +47,18 @@ pub(crate) const AGE: Column = Column {
     name: Name::Borrowed("Age"),
     kind: "string",
     format: "",
-    description: Name::Borrowed("The time since the object was made."),
+    description: Name::Borrowed("The time since the object was created."),
     priority: 0,
 };
 
 impl Column {
-    /// One that is always shown; `kind` is `string`, `integer` or `boolean`.
+    /// Creates a column that is always shown. `kind` is `string`, `integer` or `boolean`.
     pub fn new(kind: &'static str, name: impl Into<Name>, description: impl Into<Name>) -> Self {
         let (name, description) = (name.into(), description.into());
         Self { name, kind, format: "", description, priority: 0 }
     }
 
-    /// The same, shown with `-o wide` only.
+    /// Shows the column only with `-o wide`.
     #[must_use]
     pub fn wide(self) -> Self {
         Self { priority: 1, ..self }
@@ -77,7 +77,7 @@ pub(crate) fn name(object: &Value) -> Value {
     Value::from(object::name(object))
 }
 
-/// The text at a path, or what stands for its absence.
+/// The string at a path, or `otherwise` if it is absent or empty.
 pub(crate) fn text(object: &Value, path: &[&str], otherwise: &str) -> Value {
     Value::from(object::str_at(object, path).filter(|text| !text.is_empty()).unwrap_or(otherwise))
 }
@@ -86,7 +86,7 @@ pub(crate) fn number(object: &Value, path: &[&str]) -> Value {
     Value::from(object::i64_at(object, path).unwrap_or_default())
 }
 
-/// How many entries some maps have together.
+/// The total number of entries in the given map fields.
 pub(crate) fn count(object: &Value, fields: &[&str]) -> Value {
     Value::from(
         fields

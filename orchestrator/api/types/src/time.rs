@@ -1,9 +1,8 @@
-//! Time as it is handed into decisions, and as it stands in objects.
+//! Injected clock readings, and the timestamp formats of API objects.
 //!
-//! Pure code never reads a clock. It gets a [`Now`], and knows two clocks by it: the monotonic one, which measures
-//! time-outs and cannot jump, and the wall clock, which may jump and is only shown to people and compared with what
-//! objects say. Text forms follow RFC 3339 as Kubernetes narrows it: `Time` has whole seconds and `Z`, `MicroTime` has
-//! exactly six digits of fraction.
+//! Pure code never reads a clock; it receives a [`Now`] with two readings. The monotonic clock cannot jump and measures timeouts. The wall
+//! clock can jump and is used only for display and for comparison with timestamps in objects. Formats follow RFC 3339 as restricted by
+//! Kubernetes: `Time` has whole seconds and `Z`, and `MicroTime` has exactly six fractional digits.
 //!
 //! The `+` of timestamps and instants panics on overflow. Use [`add_seconds`] and [`InstantExt`], which saturate.
 
@@ -42,10 +41,10 @@ pub fn add_seconds(time: Timestamp, seconds: i64) -> Timestamp {
     time.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(limit).clamp(EARLIEST, LATEST)
 }
 
-/// One reading of both clocks.
+/// One reading of the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Since an arbitrary origin of this process; never goes back.
+    /// Time since an arbitrary per-process origin. Never decreases.
     pub monotonic: Duration,
     /// The calendar time; may jump either way between two readings.
     pub wall: Timestamp,
@@ -87,7 +86,7 @@ pub fn parse_time(text: &str) -> Option<Timestamp> {
     })
 }
 
-/// Reads the time that stands in a field; `None` when it is absent, null or not a time.
+/// Parses the timestamp in a field. Returns `None` if it is absent, null or invalid.
 #[must_use]
 pub fn time_of(value: &Value) -> Option<Timestamp> {
     value.as_str().and_then(parse_time)

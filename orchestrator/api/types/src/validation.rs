@@ -1,9 +1,8 @@
-//! Which objects may be stored.
+//! Validation of API objects.
 //!
-//! Each rule that an object breaks is a [`Cause`]: where, why, and a message in Kubernetes' words, so that people find in
-//! the usual places what to do about it. Objects come here decoded (fields have their types), defaulted and prepared.
-//! What Podium does not do yet is refused here by name, rather than taken and ignored. Metadata is checked here for all
-//! kinds, the rest by the rules of each.
+//! Each violation is a [`Cause`] with a field, a reason and a message in Kubernetes' wording, so that users can search for it. Objects
+//! arrive decoded, defaulted and prepared. Features that Podium does not implement are rejected by field name rather than silently ignored.
+//! Metadata is validated here for all kinds, and everything else by each kind's rules.
 
 pub(crate) mod metadata;
 pub(crate) mod range;
@@ -23,9 +22,9 @@ use crate::resource::ResourceDefinition;
 pub use report::{Path, Report};
 pub(crate) use report::{entries, items, text};
 
-/// Why a value is refused.
+/// The type of a validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "the names are Kubernetes' and say it")]
+#[allow(missing_docs, reason = "the variants have Kubernetes' self-explanatory names")]
 pub enum CauseReason {
     Invalid,
     TypeInvalid,
@@ -39,7 +38,7 @@ pub enum CauseReason {
 }
 
 impl CauseReason {
-    /// As it stands in `details.causes[].reason` of a Status.
+    /// The value of `details.causes[].reason` in a Status.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -56,14 +55,13 @@ impl CauseReason {
     }
 }
 
-/// One rule that an object breaks.
+/// One field validation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {
-    /// The sort of rule.
     pub reason: CauseReason,
     /// The field: `spec.containers[0].name`.
     pub field: String,
-    /// What is wrong with it, without the field: `Required value`.
+    /// The message without the field path, such as `Required value`.
     pub message: String,
 }
 
@@ -73,7 +71,7 @@ impl fmt::Display for Cause {
     }
 }
 
-/// What speaks against making this object.
+/// Validates a new object.
 #[must_use]
 pub fn create(definition: &ResourceDefinition, object: &Value) -> Vec<Cause> {
     let mut report = Report::default();
@@ -82,7 +80,7 @@ pub fn create(definition: &ResourceDefinition, object: &Value) -> Vec<Cause> {
     ratchet::on_create(report, object)
 }
 
-/// What speaks against this object in the place of the stored one.
+/// Validates an update of the stored object.
 #[must_use]
 pub fn update(definition: &ResourceDefinition, new: &Value, old: &Value) -> Vec<Cause> {
     let mut report = Report::default();
@@ -91,7 +89,7 @@ pub fn update(definition: &ResourceDefinition, new: &Value, old: &Value) -> Vec<
     ratchet::on_update(report, definition, old)
 }
 
-/// What speaks against this object in the place of the stored one, of which a part was written: `status`, `approval`.
+/// Validates an update through a subresource, such as `status` or `approval`.
 #[must_use]
 pub fn update_part(
     definition: &ResourceDefinition,
@@ -108,7 +106,7 @@ pub fn update_part(
     ratchet::on_update(report, definition, old)
 }
 
-/// What speaks against the labels and annotations of an object that was not decoded.
+/// Validates the labels and annotations of an object that was not decoded.
 #[must_use]
 pub fn marks(object: &Value) -> Vec<Cause> {
     let (mut report, path) = (Report::default(), Path::Root.child("metadata"));

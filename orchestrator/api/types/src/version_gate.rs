@@ -51,7 +51,7 @@ impl Table {
         all
     }
 
-    /// The same for Podium's own components. They act on stored objects, so only `strict` entries apply.
+    /// The requirements that a write by one of Podium's own components adds. They act on stored objects, so only `strict` entries apply.
     #[must_use]
     pub fn strict_requirements(
         &self,

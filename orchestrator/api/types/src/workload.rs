@@ -1,4 +1,4 @@
-//! What kinds have in common that make pods of a template.
+//! Validation and table helpers shared by workload kinds, which create pods from a template.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use crate::selector::LabelSelector;
 use crate::table::{Column, NONE, string};
 use crate::validation::{Path, Report, entries, metadata, selector as selectors, text};
 
-/// Replicas, selector and template. `what`: how messages call the kind.
+/// Validates replicas, selector and template. `what` is the kind's name in error messages.
 pub(crate) fn validate(report: &mut Report, what: &str, spec: &Value) {
     let root = Path::Root;
     let path = root.child("spec");
@@ -20,7 +20,7 @@ pub(crate) fn validate(report: &mut Report, what: &str, spec: &Value) {
     lasting_template(report, &path.child("template"), selected.as_ref(), &spec["template"]);
 }
 
-/// The selector, if it can be one.
+/// Validates a workload's selector and returns it if it is valid.
 pub(crate) fn selector(
     report: &mut Report,
     path: &Path<'_>,
@@ -40,7 +40,7 @@ pub(crate) fn selector(
     (report.count() == before).then_some(selector)
 }
 
-/// The template of pods that run until they are deleted.
+/// Validates a template for pods that run until they are deleted.
 pub(crate) fn lasting_template(
     report: &mut Report,
     path: &Path<'_>,
@@ -62,7 +62,7 @@ pub(crate) fn lasting_template(
     }
 }
 
-/// A template whose pods have to be found by a selector.
+/// Validates a template whose labels must match `selector`.
 pub(crate) fn selected_template(
     report: &mut Report,
     path: &Path<'_>,
@@ -78,7 +78,7 @@ pub(crate) fn selected_template(
     validate_template(report, path, template);
 }
 
-/// A template of pods, wherever it stands.
+/// Validates a pod template at any path.
 pub(crate) fn validate_template(report: &mut Report, path: &Path<'_>, template: &Value) {
     let metadata_path = path.child("metadata");
     let labels = at(template, &["metadata", "labels"]);
@@ -87,7 +87,7 @@ pub(crate) fn validate_template(report: &mut Report, path: &Path<'_>, template: 
     pod::validate_template(report, path, template);
 }
 
-/// A count or a percentage.
+/// Validates a count or a percentage.
 pub(crate) fn amount(report: &mut Report, path: &Path<'_>, value: &Value) {
     report.not_negative(path, value);
     if value.is_string() && int_or_string::percentage(value).is_none() {
@@ -96,7 +96,7 @@ pub(crate) fn amount(report: &mut Report, path: &Path<'_>, value: &Value) {
     }
 }
 
-/// A count, or a percentage that is no more than all.
+/// Validates a count, or a percentage of at most 100.
 pub(crate) fn share(report: &mut Report, path: &Path<'_>, value: &Value) {
     amount(report, path, value);
     if int_or_string::percentage(value).is_some_and(|percent| percent > 100) {
@@ -104,12 +104,12 @@ pub(crate) fn share(report: &mut Report, path: &Path<'_>, value: &Value) {
     }
 }
 
-/// Whether an amount is none, however many there are.
+/// Whether a count or percentage is zero for any total.
 pub(crate) fn is_none(amount: &Value) -> bool {
     int_or_string::resolve(amount, 100, Rounding::Up) == Some(0)
 }
 
-/// Pods are called by this name and a number below `end`, and that has to be the name of a host.
+/// Checks that `name` plus any ordinal below `end` is a valid pod hostname.
 pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
     let last = format!("{name}-{}", end.saturating_sub(1));
     if end > 0 && !name.is_empty() && !crate::names::dns_label(&last).is_empty() {
@@ -118,7 +118,7 @@ pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
     }
 }
 
-/// A selector says nothing about labels that the controller sets: it would not know its own pods and revisions.
+/// Rejects selectors on labels that the controller sets, since it would then fail to find its own pods and revisions.
 pub(crate) fn reserved_labels(report: &mut Report, spec: &Value, labels: &[&str]) {
     let asked = list_at(spec, &["selector", "matchExpressions"]).iter().map(|it| text(it, "key"));
     let asked = asked.chain(entries(&spec["selector"], "matchLabels").map(|(label, _)| label));
@@ -128,7 +128,7 @@ pub(crate) fn reserved_labels(report: &mut Report, spec: &Value, labels: &[&str]
     }
 }
 
-/// An object without labels gets those of its pods.
+/// Defaults an unlabelled object's labels to those of its pod template.
 pub(crate) fn inherit_labels(object: &mut Value) {
     let labels = at(object, &["spec", "template", "metadata", "labels"]).clone();
     if object::labels(object).next().is_none() && !labels.is_null() {
@@ -136,14 +136,14 @@ pub(crate) fn inherit_labels(object: &mut Value) {
     }
 }
 
-/// A selector never changes.
+/// Rejects a change of the selector.
 pub(crate) fn immutable_selector(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let (new, old) = (at(new, &["spec", "selector"]), at(old, &["spec", "selector"]));
     report.immutable(&root.child("spec").child("selector"), new, old);
 }
 
-/// Counts are not below zero.
+/// Rejects negative counts in the status.
 pub(crate) fn validate_status(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let path = root.child("status");
@@ -152,7 +152,7 @@ pub(crate) fn validate_status(report: &mut Report, object: &Value) {
     }
 }
 
-/// Status and scale.
+/// The scale and status subresources.
 pub(crate) fn subresources() -> Vec<Subresource> {
     vec![Subresource::scale(), Subresource::status()]
 }
@@ -162,7 +162,7 @@ pub(crate) fn template_columns() -> [Column; 3] {
     [
         string("Containers", "The names of the containers in the template.").wide(),
         string("Images", "The images of the containers in the template.").wide(),
-        string("Selector", "The labels of the pods that belong to it.").wide(),
+        string("Selector", "Label selector for the workload's pods.").wide(),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! What administrators ask a voter about backups. The paths are those of `podium_backup::wire`.
+//! Backup and restore API handler, served by voters to administrators. The paths are defined in `podium_backup::wire`.
 
 use std::sync::Arc;
 
@@ -17,7 +17,6 @@ use tokio::sync::mpsc;
 
 use super::{Backups, KEY, key, restore};
 
-/// See the module.
 pub struct BackupHandler(pub Arc<Backups>);
 
 impl podium_api::http::Backups for BackupHandler {
@@ -59,7 +58,7 @@ impl BackupHandler {
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
             ("POST", wire::RECORDS) => backups.fill(about, read(body).await?).await?,
             ("POST", wire::END) => backups.end(about, read(body).await?).await?,
-            _ => anyhow::bail!("backups have nothing to {method} at {path}"),
+            _ => anyhow::bail!("the backup API does not support {method} {path}"),
         }
         Ok(json!({}))
     }
@@ -74,7 +73,7 @@ impl BackupHandler {
             .await
     }
 
-    /// By a task of its own, which gives its snapshots back also when the client is gone.
+    /// Streams a backup archive from a separate task, which deletes its snapshots even if the client disconnects.
     async fn archive(&self) -> anyhow::Result<ImageBody> {
         let (backups, view) = (Arc::clone(&self.0), self.0.store.read().await?);
         let (key, (sink, mut entries)) = (key(&view)?, mpsc::channel::<Vec<u8>>(1));
@@ -85,7 +84,7 @@ impl BackupHandler {
                 anyhow::Ok(writer.finish(&root).await?)
             };
             let failure = write.await.err().map(|error| format!("{error:#}"));
-            // Who is gone needs no end.
+            // The send fails only if the client has disconnected.
             let _ = sink.send(archive::end(&failure.unwrap_or_default())).await;
         });
         let entries = stream::poll_fn(move |context| entries.poll_recv(context)).map(Bytes::from);
@@ -101,7 +100,10 @@ async fn whole(mut body: ImageBody) -> anyhow::Result<Vec<u8>> {
     let mut whole = Vec::new();
     while let Some(part) = body.next().await {
         whole.extend_from_slice(&part?);
-        ensure!(whole.len() <= TRANSACTION_LIMIT_BYTES, "it is more than a transaction takes");
+        ensure!(
+            whole.len() <= TRANSACTION_LIMIT_BYTES,
+            "the request body exceeds the transaction size limit"
+        );
     }
     Ok(whole)
 }

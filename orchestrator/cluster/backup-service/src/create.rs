@@ -1,6 +1,6 @@
-//! Taking a backup: the state at one revision, and then each of its volumes at a moment of its own.
+//! Backup creation: the cluster state at one revision, then each volume at its own point in time.
 //!
-//! A volume that cannot be read does not fail the backup, which names it; what cannot be written does.
+//! An unreadable volume is recorded in the backup and does not fail it. A write error does.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use super::snapshots::{self, Source};
 use super::{Backups, PATIENCE};
 
-/// For each MiB, beyond [`PATIENCE`] for all of them. A machine that is slower does not get to hold up the volumes of the others.
+/// Time allowed per MiB, on top of [`PATIENCE`] for the whole volume, so that a slow machine cannot delay other volumes.
 const PART_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Backups {
-    /// Writes all of a backup but its root.
+    /// Writes all objects of a backup except its root.
     pub(super) async fn take(
         &self,
         writer: &mut Writer<'_>,
@@ -46,7 +46,7 @@ impl Backups {
         Ok(root)
     }
 
-    /// The same without volumes.
+    /// Writes the cluster state, without volumes or the root.
     pub(super) async fn take_state(
         &self,
         writer: &mut Writer<'_>,
@@ -78,9 +78,12 @@ impl Backups {
         let (mut session, MachineResponse::Size(bytes)) =
             self.ask(&node, &MachineRequest::Give(name)).await?
         else {
-            bail!("{node} does not give it");
+            bail!("unexpected response from {node} to the snapshot read request");
         };
-        ensure!(bytes <= source.bytes_max, "{node} says that it has {bytes} bytes");
+        ensure!(
+            bytes <= source.bytes_max,
+            "{node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
+        );
         let (mut index, mut patience) = (Index::default(), PATIENCE);
         loop {
             let asked = Instant::now();
@@ -92,18 +95,18 @@ impl Backups {
             match piece.with_context(|| node.clone())? {
                 VolumeChunk::Bytes(at, data) => {
                     let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
-                    ensure!(fits, "{node} gives bytes behind its end");
+                    ensure!(fits, "{node} sent data beyond the end of the volume");
                     writer.part(&mut index, at, data).await?;
                 }
                 VolumeChunk::End => break,
-                VolumeChunk::Failed(why) => bail!("{node} cannot read it: {why:.300}"),
+                VolumeChunk::Failed(why) => bail!("{node} cannot read the snapshot: {why:.300}"),
             }
         }
         Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)
     }
 }
 
-/// Parts that are out of their places are the machine's fault.
+/// Whether the backup destination caused the error. Misplaced chunks are the source machine's fault.
 fn is_of_receiver(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|it| !matches!(it, &BackupError::Inconsistent(_)))
 }

@@ -1,4 +1,4 @@
-//! The leader gives each worker the state: sealed once, and of that only what the worker lacks, to a few at a time.
+//! Distribution of state backups to workers. The leader encrypts the state once and sends each worker only the entries it lacks.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 
 use super::{Backups, PATIENCE, hear, key};
 
-/// Ten thousand workers take some minutes so, and the leader has no more to do at a time than in a cluster of twenty.
+/// Number of workers served concurrently. 10,000 workers take a few minutes, at the same load on the leader as 20.
 const AT_ONCE: usize = 16;
-/// For one worker: a slow one holds up only its own place.
+/// Timeout per worker. A slow worker blocks only its own slot.
 const LIMIT: Duration = Duration::from_secs(600);
 
 impl Backups {
@@ -30,7 +30,7 @@ impl Backups {
         }
         let (sink, mut sealed) = mpsc::channel::<Vec<u8>>(1);
         let write = async {
-            // Its end is that of the entries.
+            // Dropping the sender ends the stream of entries.
             let sink = sink;
             let mut writer = Writer::new(&key, &sink);
             let root = self.take_state(&mut writer, view).await?;
@@ -54,7 +54,7 @@ impl Backups {
         let (ask, entries) = (&ask, &entries[..]);
         let supply = |worker: String| async move {
             let supplied = tokio::time::timeout(LIMIT, self.supply(&worker, ask, entries)).await;
-            let error = supplied.context("it is too slow").and_then(|it| it).err()?;
+            let error = supplied.context("the transfer timed out").and_then(|it| it).err()?;
             Some(format!("{worker}: {error:#}"))
         };
         let ended = stream::iter(workers).map(supply).buffer_unordered(AT_ONCE);
@@ -73,22 +73,27 @@ impl Backups {
         entries: &[Bytes],
     ) -> anyhow::Result<()> {
         let (mut session, MachineResponse::Wanted(wanted)) = self.ask(worker, ask).await? else {
-            bail!("it does not say what it lacks");
+            bail!("the worker did not list its missing backup entries");
         };
-        ensure!(wanted.len() <= entries.len(), "it wants more than there is");
+        ensure!(
+            wanted.len() <= entries.len(),
+            "the worker requested more entries than the backup has"
+        );
         for place in wanted {
-            let entry = entries.get(place as usize).context("it wants what there is not")?;
+            let entry = entries
+                .get(place as usize)
+                .context("the worker requested a nonexistent backup entry")?;
             frame::say(&mut session, entry, PATIENCE).await?;
         }
         ensure!(
             hear(&mut session, PATIENCE).await? == MachineResponse::Done,
-            "it does not keep it"
+            "the worker did not confirm storing the backup"
         );
         Ok(())
     }
 }
 
-/// The machines that are in the cluster, and do not vote.
+/// Returns the names of the non-voting machines that have a Node.
 fn workers(view: &View) -> Vec<String> {
     let is_node = |name: &String| {
         view.get(&ObjectKey::new(resources::NODES, "", name.clone()).storage_key()).is_some()

@@ -1,15 +1,15 @@
-//! Backups of this cluster, and a restore into it.
+//! Cluster backup and restore service (the counterpart of etcd snapshots and Velero).
 //!
 //! ```text
-//!   BackupPlan ──► plan (the leader) ──┬─► bucket          podium ──► desk (any voter) ──┬─► one file
-//!                                      └─► each worker's spare                           └─► restore
-//!   take: the store, and the snapshots that it orders ◄── holder (any machine) ◄── restore
+//!   BackupPlan ──► controller (leader) ──┬─► bucket        podium ──► API handler (any voter) ──┬─► archive file
+//!                                        └─► copy on each worker                                └─► restore
+//!   backup (store and volume snapshots) ◄── node handler (any machine) ◄── restore
 //! ```
 //!
-//! Only voters have the key and the bucket's credentials, and all bytes pass one of them. So a worker can neither read a backup, nor
-//! write or remove one; all that it has a say in is the contents of its own volumes.
+//! Only voters hold the backup key and the bucket credentials, and all data passes through a voter. A worker therefore cannot read, write
+//! or delete a backup; it controls only the contents of its own volumes.
 //!
-//! Without a plan, nothing runs here but two watches of one key each. Deliberately elsewhere: the format and all decisions (`podium_backup`).
+//! Without a BackupPlan, the service runs only two single-key watches. The format and all decision logic are in `podium_backup`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -48,31 +48,31 @@ pub use node_handler::BackupAgent;
 pub use restore::unless_restoring;
 pub use worker_copy::WorkerCopyStore;
 
-/// Where the key is kept: outside of `/registry/`, so that who may read Secrets cannot read the authority's key in a backup.
+/// Store key of the backup key. It is outside `/registry/`, so that permission to read Secrets does not expose the CA key in a backup.
 const KEY: &str = "/podium/backup-key";
-/// For one frame: a MiB from a slow disk.
+/// Timeout for one frame, long enough to read 1 MiB from a slow disk.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a voter has to do with backups.
+/// A voter's backup service.
 pub struct Backups {
     /// This machine's name.
     pub name: String,
     pub store: Arc<RaftStore>,
     pub pipeline: Pipeline,
     pub machines: Arc<dyn MachineStreams>,
-    /// What of the machine config the objects rest on, by the names of its fields.
+    /// Machine config settings that the API objects depend on, by field name.
     pub settings: BTreeMap<String, String>,
-    /// That of the config.
+    /// The admin key from the machine config.
     pub admin: AdminKey,
-    /// Those of the config, in PEM.
+    /// CA certificates from the machine config, in PEM.
     pub authorities: Option<String>,
-    /// Held while this voter has snapshots, so that it knows which were left behind.
+    /// Held while this voter uses snapshots, so that it can identify orphaned ones.
     pub snapshots: tokio::sync::Mutex<()>,
-    /// Held while it begins a restore.
+    /// Held while this voter starts a restore.
     pub beginning: tokio::sync::Mutex<()>,
 }
 
-/// With a machine, about one thing.
+/// A stream to one machine for a single request.
 type Session = tokio::io::Join<Reader, Writer>;
 
 impl Backups {
@@ -80,7 +80,7 @@ impl Backups {
         step_executor::make(&self.pipeline, &User::system("backup"), step).await
     }
 
-    /// Asks a machine, and gives its first answer.
+    /// Sends a request to a machine and returns the session and the first response.
     async fn ask(
         &self,
         machine: &str,
@@ -94,12 +94,13 @@ impl Backups {
 
     async fn reach(&self, machine: &str) -> anyhow::Result<Session> {
         let opened = tokio::time::timeout(PATIENCE, self.machines.backups(machine)).await;
-        let connection = opened.with_context(|| format!("{machine} is silent"))?.map_err(told)?;
+        let connection =
+            opened.with_context(|| format!("timed out connecting to {machine}"))?.map_err(told)?;
         Ok(tokio::io::join(connection.reader, connection.writer))
     }
 }
 
-/// A refusal is an error.
+/// Reads a response and converts a rejection into an error.
 async fn hear(session: &mut Session, patience: Duration) -> anyhow::Result<MachineResponse> {
     match frame::hear(session, FRAME_BYTES, patience).await? {
         MachineResponse::Refused(why) => bail!("{why:.300}"),
@@ -108,9 +109,8 @@ async fn hear(session: &mut Session, patience: Duration) -> anyhow::Result<Machi
 }
 
 fn key(view: &View) -> anyhow::Result<Key> {
-    let record = view
-        .get(KEY)
-        .context("the cluster has no key for backups: `podium backup key` gives it one")?;
+    let record =
+        view.get(KEY).context("the cluster has no backup key: set one with `podium backup key`")?;
     Ok(Key::parse(&record.value)?)
 }
 

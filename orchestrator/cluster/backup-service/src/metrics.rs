@@ -1,23 +1,22 @@
-//! The status of the BackupPlan, for Prometheus. Every voter says it, and nothing without a plan.
+//! Prometheus metrics for the BackupPlan status. Every voter exports them if a plan exists.
 
 use podium_store::View;
 use podium_telemetry::Exposition;
 use podium_types::kinds::podium::backup_plan::CONDITIONS;
 
-/// In the order of [`CONDITIONS`].
+/// Values of the task label, in the order of [`CONDITIONS`].
 const TASKS: [&str; 3] = ["backup", "rehearsal", "workers"];
 
-/// See the module.
 pub fn write(page: &mut Exposition, state: &View) {
     let Some(plan) = super::plan_of(state) else { return };
     let status = plan.status;
-    page.gauge("podium_backup_ok", "Whether the last attempt has done all that it should.");
+    page.gauge("podium_backup_ok", "Whether the last attempt fully succeeded.");
     for (task, kind) in TASKS.into_iter().zip(CONDITIONS) {
         if let Some(condition) = status.conditions.iter().find(|it| it["type"] == kind) {
             page.count(&[("task", task)], u64::from(condition["status"] == "True"));
         }
     }
-    let help = "When the last attempt ended that has got to its end; 0 if none has.";
+    let help = "Unix time of the last attempt that ran to completion, or 0 if there is none.";
     page.gauge("podium_backup_last_success_timestamp_seconds", help);
     for (task, run) in TASKS.into_iter().zip([status.backup, status.rehearsal, status.workers]) {
         let seconds = run.succeeded.map_or(0, |time| time.as_second().unsigned_abs());

@@ -1,4 +1,4 @@
-//! A machine's part: it gives snapshots, takes volumes, and keeps a spare. Who asks is a voter.
+//! Node-side backup handler. At a voter's request it sends snapshots, receives restored volumes and stores a copy of the state backup.
 
 use std::io;
 use std::sync::Arc;
@@ -16,25 +16,24 @@ use tokio::task::spawn_blocking;
 
 use super::{PATIENCE, WorkerCopyStore};
 
-/// Between this part and the session.
+/// Size of the pipe buffer between the handler and the session.
 const BUFFER_BYTES: usize = 128 * 1024;
-/// The voter may wait for a bucket that is asked again and again, or for a slow client.
+/// Timeout for the voter, which may be retrying bucket requests or serving a slow client.
 const VOTER_PATIENCE: std::time::Duration = std::time::Duration::from_secs(600);
 
-/// See the module.
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
     pub spare: Arc<WorkerCopyStore>,
 }
 
 impl BackupAgent {
-    /// One session, for one [`MachineRequest`].
+    /// Opens a session that serves one [`MachineRequest`].
     pub fn connect(self: &Arc<Self>) -> Connection {
         let ((mut own, other), holder) = (tokio::io::duplex(BUFFER_BYTES), Arc::clone(self));
         tokio::spawn(async move {
             if let Err(error) = holder.serve(&mut own).await {
-                tracing::warn!("what a backup has asked for is not done: {error:#}");
-                // Who is gone needs no reason.
+                tracing::warn!("backup request failed: {error:#}");
+                // The voter may have disconnected.
                 let _ =
                     frame::say(&mut own, &MachineResponse::Refused(format!("{error:#}")), PATIENCE)
                         .await;
@@ -45,7 +44,7 @@ impl BackupAgent {
     }
 
     async fn serve(&self, session: &mut DuplexStream) -> anyhow::Result<()> {
-        // A voter that only wants to know whether this machine is there says nothing.
+        // A voter that only probes reachability sends no request.
         let Ok(ask) = frame::hear(session, FRAME_BYTES, PATIENCE).await else { return Ok(()) };
         match ask {
             MachineRequest::Give(name) => return self.give(session, name).await,
@@ -80,7 +79,7 @@ impl BackupAgent {
         let (pieces, mut coming) = mpsc::channel(1);
         let mut want = Some(want);
         let parts = std::iter::from_fn(move || {
-            // They are asked for once it is known that the file is not there, and that there is room for it.
+            // Request the data only after checking that the file does not exist and that there is enough space.
             let _ = want.take().map(|want| want.send(()));
             match coming.blocking_recv() {
                 Some(VolumeChunk::Bytes(at, data)) => Some(Ok((at, data))),
@@ -108,11 +107,11 @@ impl BackupAgent {
                 }
             }
         }
-        filled.await?.map(drop).context("make the file")
+        filled.await?.map(drop).context("cannot create the volume file")
     }
 }
 
-/// Zeroes are said too, so that the voter hears that this machine is at work.
+/// Sends an all-zero chunk as an empty piece, so that the voter sees progress.
 fn piece((at, data): (u64, Vec<u8>)) -> VolumeChunk {
     VolumeChunk::Bytes(
         at,

@@ -1,10 +1,10 @@
-//! The leader does what the BackupPlan asks for, one job at a time, and says in its status what has come of it.
+//! BackupPlan controller. The leader runs the scheduled jobs one at a time and reports the results in the plan's status.
 //!
-//! # One writer
+//! # Single writer
 //!
-//! A backup relies on the chunks that it finds in the bucket, and pruning removes those that no root needs: the two must never overlap.
-//! So a leader says `writing` in the status first, and makes sure that it still leads before it writes a root and before it removes
-//! anything. Who finds `writing` there waits until the last request of his predecessor has ended.
+//! A backup reuses chunks in the bucket, and pruning deletes chunks that no root references, so the two must never overlap. The leader
+//! first sets `writing` in the status, and confirms its leadership before it writes a root or deletes anything. A leader that finds
+//! `writing` set waits until the previous leader's last request has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,15 +27,15 @@ use tokio::time::sleep;
 
 use super::{Backups, key, object, plan_key, plan_of, told};
 
-/// The clock may be set while a time is waited for.
+/// Maximum sleep between schedule checks, because the clock may be stepped during a wait.
 const LOOK: Duration = Duration::from_secs(300);
-/// After the store has not answered.
+/// Retry delay after a store error.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Objects that are removed at once, on one confirmation.
+/// Number of objects deleted concurrently per leadership check.
 const REMOVED_AT_ONCE: usize = 16;
 
 impl Backups {
-    /// Keeps to the plan whenever this member leads.
+    /// Reconciles the BackupPlan whenever this member is the leader.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.tidy().await;
@@ -58,7 +58,7 @@ impl Backups {
         self.tidy().await;
         loop {
             let pause = self.step(standing).await.unwrap_or_else(|error| {
-                tracing::warn!("the BackupPlan waits: {error:#}");
+                tracing::warn!("cannot reconcile the BackupPlan, retrying: {error:#}");
                 Some(AGAIN)
             });
             tokio::select! {
@@ -68,7 +68,7 @@ impl Backups {
         }
     }
 
-    /// Does a job if one is due. Gives how long there is nothing to do, unless the plan changes.
+    /// Runs a job if one is due. Returns how long to sleep unless the plan changes.
     async fn step(&self, standing: LeaderState) -> anyhow::Result<Option<Duration>> {
         if plan_of(&self.store.local()).is_none() {
             return Ok(None);
@@ -94,7 +94,7 @@ impl Backups {
             Job::Workers => self.supply_workers().await,
         };
         let ending = ended.unwrap_or_else(|error| JobOutcome::Failed(format!("{error:#}")));
-        tracing::info!(?job, ?ending, "the BackupPlan was followed");
+        tracing::info!(?job, ?ending, "BackupPlan job finished");
         let mut status = schedule::after(&plan, job, &ending, self.pipeline.now().wall);
         status.latest = latest.unwrap_or(status.latest);
         status.writing &= job != Job::Backup;
@@ -102,10 +102,10 @@ impl Backups {
         Ok(Some(Duration::ZERO))
     }
 
-    /// The state, if this member still leads the term.
+    /// Returns the current state if this member is still the leader in the same term.
     async fn confirm(&self, standing: LeaderState) -> anyhow::Result<View> {
         let view = self.store.read().await?;
-        ensure!(self.store.standing() == standing, "another machine leads");
+        ensure!(self.store.standing() == standing, "this machine is no longer the leader");
         Ok(view)
     }
 
@@ -130,7 +130,7 @@ impl Backups {
         let (key, bucket) = self.bucket(plan)?;
         let (reader, mut writer) =
             (Reader { key: &key, shelf: &bucket }, Writer::new(&key, &bucket));
-        // What a rehearsal could not read would be a part of all backups to come.
+        // After a failed rehearsal, do not reuse chunks: an unreadable chunk would corrupt all future backups.
         let rehearsal = &plan.status.rehearsal;
         let is_doubted = rehearsal.has_failed() && rehearsal.tried >= plan.status.backup.succeeded;
         if !is_doubted {
@@ -153,7 +153,7 @@ impl Backups {
                 (Ok(()), true) => JobOutcome::Done(words),
                 (Ok(()), false) => JobOutcome::Partly(words),
                 (Err(error), _) => {
-                    JobOutcome::Partly(format!("old backups stay: {error:#}; {words}"))
+                    JobOutcome::Partly(format!("cannot prune old backups: {error:#}; {words}"))
                 }
             },
         )
@@ -179,7 +179,7 @@ impl Backups {
     async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<JobOutcome> {
         let (key, bucket) = self.bucket(plan)?;
         let reader = Reader { key: &key, shelf: &bucket };
-        // By its name: a bucket that has lost the latest must not get away with an older one.
+        // Read the latest backup by name, so that the rehearsal fails if the bucket has lost it.
         let name = Some(plan.status.latest.as_str()).filter(|name| !name.is_empty());
         let root = reader.root(name).await?;
         let read = reader.rehearse(&root).await.with_context(|| root.name())?;
@@ -191,7 +191,10 @@ impl Backups {
     }
 
     fn bucket(&self, plan: &BackupPlan) -> anyhow::Result<(Key, Bucket)> {
-        let (view, at) = (self.store.local(), plan.spec.s3.as_ref().context("there is no bucket")?);
+        let (view, at) = (
+            self.store.local(),
+            plan.spec.s3.as_ref().context("the BackupPlan has no bucket: set spec.s3")?,
+        );
         let (key, name) = (key(&view)?, &at.secret_name);
         let secret = ObjectKey::new(resources::SECRETS, namespace::SYSTEM, name.clone());
         let secret: Value = object(&view, &secret).unwrap_or_default();
@@ -211,12 +214,14 @@ impl Backups {
 
 fn summary(root: &BackupManifest, sent_bytes: u64) -> String {
     let (name, volumes, kibibytes) = (root.name(), root.volumes.len(), sent_bytes >> 10);
-    let has =
-        format!("{name} has {} records and {volumes} volumes, for {kibibytes} KiB", root.records);
+    let has = format!(
+        "{name} has {} records and {volumes} volumes, uploaded {kibibytes} KiB",
+        root.records
+    );
     match root.failed.first() {
         None => has,
         Some((_, why)) => {
-            format!("{} volumes could not be read, such as that of {why}; {has}", root.failed.len())
+            format!("{} volumes could not be read, including {why}; {has}", root.failed.len())
         }
     }
 }

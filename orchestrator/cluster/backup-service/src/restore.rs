@@ -1,11 +1,11 @@
-//! A restore, as the cluster does it that is given up for the backup. The command line reads and decides; this checks, and writes.
+//! Server side of a restore, run by the cluster being overwritten. The CLI reads the backup and plans; this module validates and writes.
 //!
 //! ```text
-//!   (no mark) ──► Clearing ──► Filling ──► Done          the mark is one key of the store, and guards every step
+//!   (no marker) ──► Clearing ──► Filling ──► Done          the marker is one store key and guards every step
 //! ```
 //!
-//! Each step may be repeated, and asked of any voter. Until it is done no controller runs: it would take half a cluster for the truth,
-//! and collect the other half as garbage.
+//! Each step is idempotent and can be sent to any voter. Controllers are paused until the restore is done, because they would treat the
+//! partial state as complete and garbage-collect objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,16 +32,16 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::{Backups, all, hear};
 
-/// For a machine to put a volume on its disk, when the last of it has come.
+/// Timeout for a machine to sync a volume to disk after receiving its last chunk.
 const SYNCING: Duration = Duration::from_secs(1800);
 
-/// Does `work` whenever no restore is under way, and begins it anew after one.
+/// Runs `work` while no restore is in progress, and restarts it after a restore.
 pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: impl Fn() -> Work) {
     let mut follower = Informer::new(Arc::clone(&store), RESTORE_KEY.to_owned());
     follower.next().await;
     loop {
         let is_restoring = mark(&store.local()).is_some_and(|(it, _)| it.phase != Phase::Done);
-        // In this order, so that the work never sees what has come behind the mark.
+        // Poll the watch first, so that the work never sees writes that follow the restore marker.
         tokio::select! {
             biased;
             _ = follower.next() => {}
@@ -50,7 +50,7 @@ pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: i
     }
 }
 
-/// How far a restore is, and the guard that it is still so.
+/// Returns the restore marker and a transaction guard that requires it to be unchanged.
 pub(super) fn mark(view: &View) -> Option<(RestoreProgress, Guard)> {
     let record = view.get(RESTORE_KEY)?;
     let guard = Guard::At(record.key.clone(), record.mod_revision);
@@ -58,7 +58,7 @@ pub(super) fn mark(view: &View) -> Option<(RestoreProgress, Guard)> {
 }
 
 impl Backups {
-    /// Gives the cluster up, unless that has been done for this backup.
+    /// Starts a restore by clearing the cluster, unless it was already cleared for this backup.
     pub(super) async fn begin(&self, beginning: RestoreRequest) -> anyhow::Result<RestoreProgress> {
         let _alone = self.beginning.lock().await;
         loop {
@@ -73,7 +73,8 @@ impl Backups {
             let other = &restoring.backup;
             ensure!(
                 *other == beginning.backup,
-                "the cluster is in use: it was given up for the backup {other}. Reset its machines, or take blank ones"
+                "the cluster is in use: it is already the restore target of backup {other}. Reset its machines or \
+                 use blank ones"
             );
             if restoring.phase != Phase::Clearing {
                 return Ok(restoring);
@@ -96,14 +97,14 @@ impl Backups {
         if let Some(record) = view.range("/registry/").find(|record| shows_use(&record.key)) {
             let object = record.key.trim_start_matches("/registry/");
             bail!(
-                "the cluster is in use: it has {object}. A backup is restored onto blank machines, without cluster.manifests"
+                "the cluster is in use: it has {object}. Restore onto blank machines, without cluster.manifests"
             );
         }
         for (field, wanted) in &beginning.settings {
             let found = self.settings.get(field).map_or("nothing", String::as_str);
             ensure!(
                 found == wanted,
-                "the backup needs {field}: {wanted}, and these machines have {found}"
+                "the backup needs {field}: {wanted}, but these machines have {found}"
             );
         }
         let machines: Vec<Value> = all(view, &resources::MACHINES);
@@ -118,12 +119,12 @@ impl Backups {
         });
         ensure!(
             !revoked,
-            "the backup has revoked the cluster.adminKey of these machines: give them another"
+            "the cluster.adminKey of these machines is revoked in the backup: configure a different key"
         );
         Ok(())
     }
 
-    /// Passes a volume on to its machine, unless that has it.
+    /// Forwards a volume to its target machine, unless the machine already has it.
     pub(super) async fn deliver(
         &self,
         delivery: VolumeDelivery,
@@ -134,7 +135,7 @@ impl Backups {
         let (mut session, answer) = self.ask(&machine, &MachineRequest::Take(file)).await?;
         if answer == MachineResponse::Go {
             while let Some(part) = body.next().await {
-                // Who takes no more says why.
+                // If the machine stops reading, its response gives the reason.
                 if session.write_all(&part?).await.is_err() {
                     break;
                 }
@@ -142,19 +143,19 @@ impl Backups {
             let _ = session.flush().await;
             ensure!(
                 hear(&mut session, SYNCING).await? == MachineResponse::Done,
-                "{machine} does not take it"
+                "{machine} did not confirm storing the volume"
             );
         }
         Ok(())
     }
 
-    /// Writes some of the objects.
+    /// Writes a batch of restored objects.
     pub(super) async fn fill(&self, backup: &str, records: Records) -> anyhow::Result<()> {
         let (_, guard) = filling(&self.store.read().await?, backup)?;
         self.write(guard, puts(records, KeyScope::Objects)?).await
     }
 
-    /// Makes it the cluster of the backup.
+    /// Completes the restore by replacing the cluster's identity with the backup's.
     pub(super) async fn end(&self, backup: &str, identity: Records) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let (restoring, guard) = filling(&view, backup)?;
@@ -166,7 +167,7 @@ impl Backups {
         operations.extend(puts(identity, KeyScope::Identity)?);
         operations.push(put(&RestoreProgress { phase: Phase::Done, ..restoring })?);
         self.write(guard, operations).await?;
-        tracing::warn!(backup, "this is the cluster of a backup from now on");
+        tracing::warn!(backup, "restore completed; the cluster now has the backup's identity");
         Ok(())
     }
 
@@ -178,7 +179,9 @@ impl Backups {
         let id = TransactionId(SystemIds.random());
         match self.store.submit(Transaction { id, guards: vec![guard], operations }).await? {
             Outcome::Committed { .. } => Ok(()),
-            Outcome::Refused { .. } => bail!("somebody else does the same just now"),
+            Outcome::Refused { .. } => {
+                bail!("the write conflicts with a concurrent backup or restore operation")
+            }
         }
     }
 }
@@ -194,7 +197,9 @@ fn put(restoring: &RestoreProgress) -> anyhow::Result<Operation> {
 
 fn puts(records: Records, sort: KeyScope) -> anyhow::Result<Vec<Operation>> {
     if let Some((key, _)) = records.iter().find(|(key, _)| belongs(key) != sort) {
-        bail!("{key} is not among the {sort:?}: take the `podium` of the machines' version");
+        bail!(
+            "cannot restore {key}: it is not in the category {sort:?}; use the `podium` version that the machines run"
+        );
     }
     Ok(records.into_iter().map(|(key, value)| Operation::Put { key: key.into(), value }).collect())
 }
@@ -209,7 +214,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn controllers_stand_still_during_a_restore_and_begin_anew_after_it() {
+    async fn controllers_pause_during_restore_and_restart_afterwards() {
         let (store, begun) = (Arc::new(EphemeralStore::default()), AtomicUsize::new(0));
         let write = async |number, operation| {
             let (id, operations) = (TransactionId(number), vec![operation]);

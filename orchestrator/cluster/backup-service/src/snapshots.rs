@@ -1,6 +1,6 @@
-//! Which volumes a backup has, and the snapshots that it reads them from: Allotments like those of any snapshot, one at a time.
+//! Volume selection and temporary snapshots for backups. The snapshots are ordinary Allotments, taken one at a time.
 //!
-//! Each has the name of its voter as a label. What is left of a backup that was cut short is found by that, and deleted.
+//! Each is labelled with the voter's name, so that leftovers of an interrupted backup can be found and deleted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,27 +20,27 @@ use tokio::time::timeout;
 
 use super::{Backups, all, object, told};
 
-/// In front of their names.
+/// Name prefix of backup snapshots.
 const PREFIX: &str = "backup-";
-/// For a snapshot, and so much more for each GiB of the volume.
+/// Snapshot timeout, extended by the same amount per GiB of the volume.
 const TAKING: Duration = Duration::from_secs(120);
-/// The next one may need the room.
+/// Time to wait for a snapshot's deletion, because the next snapshot may need the space.
 const ERASING: Duration = Duration::from_secs(20);
-/// A volume is made of whole MiB, and may have grown since the state was read.
+/// Size tolerance: a volume is rounded up to whole MiB and may have grown since the state was read.
 const SLACK_BYTES: u64 = 1 << 30;
 
-/// A volume or a snapshot that is to be in a backup.
+/// A volume or snapshot to back up.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// Without its bytes.
+    /// Metadata only.
     pub(super) volume: Volume,
-    /// `namespace/name`, for people.
+    /// The PVC's `namespace/name`, for messages.
     pub(super) claim: String,
-    /// What it cannot be larger than, whatever its machine says.
+    /// Upper bound on the size that the machine may report.
     pub(super) bytes_max: u64,
 }
 
-/// All that somebody may have written to, unless their claims say no. Folders of NFS servers are not the cluster's to keep.
+/// Returns all volumes that may hold data, except NFS volumes and those whose PVC opts out.
 pub(super) fn sources(view: &View) -> Vec<Source> {
     let is_own =
         |it: &Allotment| it.metadata.labels.iter().any(|labels| labels.contains_key(LABEL));
@@ -50,7 +50,7 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
     });
     let singles = singles.map(|Allotment { metadata, spec, status }| {
         let sort = if spec.snapshot { VolumeKind::Snapshot } else { VolumeKind::Local };
-        // No size is ordered of a snapshot.
+        // A snapshot's spec has no size.
         let bytes = if spec.snapshot { status.bytes } else { spec.bytes };
         let (handle, node) = (metadata.name.unwrap_or_default(), spec.node_name);
         (
@@ -67,10 +67,10 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         )
     });
     let replicated = all::<ReplicatedVolume>(view, &resources::REPLICATED_VOLUMES).into_iter();
-    // One that was restored has contents before it has a copy. It must fail, so that what the bucket has of it stays.
+    // A restored volume has data before it has a replica. Its backup must fail, so that its data in the bucket is retained.
     let has_contents = |it: &ReplicatedVolume| it.status.bytes > 0 || it.spec.made_for.is_empty();
     let replicated = replicated.filter(has_contents).filter_map(|it| {
-        // Volumes of one pod have one writer, and come to one machine by that.
+        // A pod's volumes share a primary, so using the primary restores them to the same machine.
         let home =
             it.writer().or_else(|| it.in_sync().next()).or_else(|| it.spec.members().next())?;
         let (node, disk) = (home.node_name.clone(), home.disk.clone());
@@ -98,7 +98,7 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
 }
 
 impl Backups {
-    /// The machine that has the volume as it is now, and the name of that snapshot.
+    /// Snapshots the volume. Returns the name of the machine and of the snapshot.
     pub(super) async fn snapshot(&self, source: &Source) -> anyhow::Result<(String, String)> {
         let Volume { handle, node, disk, block, sort, bytes, .. } = source.volume.clone();
         let (node_name, origin) = match sort {
@@ -137,21 +137,22 @@ impl Backups {
         let decided = timeout(limit, self.until(&name, is_decided)).await;
         let status = decided
             .ok()
-            .with_context(|| format!("{node} takes no snapshot"))?
+            .with_context(|| format!("timed out waiting for a snapshot on {node}"))?
             .unwrap_or_default()
             .status;
         match status.phase {
             Some(AllotmentPhase::Ready) => Ok((node, name)),
-            Some(_) => bail!("{node} takes no snapshot: {:.300}", status.message),
-            None => bail!("the snapshot on {node} was given up"),
+            Some(_) => bail!("cannot take a snapshot on {node}: {:.300}", status.message),
+            None => bail!("the snapshot on {node} was deleted before it became ready"),
         }
     }
 
-    /// A machine that answers and has a copy in sync. A secondary is preferred if the volume can spare one: pods wait while the
+    /// Returns a reachable machine with an in-sync replica. A secondary is preferred if the volume can spare one: pods wait while the
     /// primary's replica is read.
     async fn copy_to_read(&self, handle: &str) -> anyhow::Result<String> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
-        let volume: ReplicatedVolume = object(&self.store.local(), &key).context("it is gone")?;
+        let volume: ReplicatedVolume =
+            object(&self.store.local(), &key).context("the ReplicatedVolume no longer exists")?;
         let mut copies: Vec<_> = volume.in_sync().collect();
         copies.sort_by_key(|copy| {
             (!volume.can_snapshot(copy.id), Some(copy.id) == volume.status.writer)
@@ -161,10 +162,10 @@ impl Backups {
                 return Ok(copy.node_name.clone());
             }
         }
-        bail!("no machine answers that has a copy in sync")
+        bail!("no machine with an in-sync replica is reachable")
     }
 
-    /// Deletes the snapshots of this voter, and of machines that are none any more. The caller holds [`Backups::snapshots`].
+    /// Deletes the snapshots taken by this voter and by former voters. The caller holds [`Backups::snapshots`].
     pub(super) async fn drop_snapshots(&self) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let prefix = ObjectKey::new(resources::ALLOTMENTS, "", PREFIX).storage_key();
@@ -197,21 +198,21 @@ impl Backups {
             };
         }
         for name in deleted {
-            // One whose machine has gone meanwhile goes when that is back.
+            // If the machine is down, the snapshot is deleted when it returns.
             let _ = timeout(ERASING, self.until(&name, |it| it.is_none())).await;
         }
         Ok(())
     }
 
-    /// The same between backups. One that is under way does it by itself.
+    /// Deletes orphaned snapshots between backups. A running backup does its own cleanup.
     pub(super) async fn tidy(&self) {
         let Ok(_alone) = self.snapshots.try_lock() else { return };
         if let Err(error) = self.drop_snapshots().await {
-            tracing::debug!("snapshots of a backup may be left: {error:#}");
+            tracing::debug!("cannot clean up backup snapshots: {error:#}");
         }
     }
 
-    /// An Allotment, as soon as it is so.
+    /// Waits until the Allotment satisfies the predicate, and returns it.
     async fn until(&self, name: &str, is_so: fn(Option<&Allotment>) -> bool) -> Option<Allotment> {
         let key = ObjectKey::new(resources::ALLOTMENTS, "", name);
         let mut follower = Informer::new(self.store.clone(), key.storage_key());

@@ -1,9 +1,9 @@
-//! A worker's copy of the cluster's state, which it cannot read: the entries of an archive, a file for each, and the list of them.
+//! Encrypted state backup held by a worker, which cannot decrypt it. It consists of one file per archive entry and an index.
 //!
-//! Only entries that have changed are written. The list is replaced when all that it names is on the disk, and what it does not name goes
-//! after that, so a power cut leaves the old copy or the new one.
+//! Only changed entries are written. The index is replaced once all its entries are on disk, and unreferenced files are deleted afterwards,
+//! so a power loss leaves either the old or the new copy.
 //!
-//! While there is a copy, it is given at a port of its own to who says its ticket: that needs no voter, and is for when there is none.
+//! The copy is served on a dedicated port to clients that present its access token, so it can be fetched when all voters are lost.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -28,12 +28,11 @@ use tokio::time::timeout;
 use super::PATIENCE;
 
 const LIST: &str = "list";
-/// Of more connections, the oldest that has not said the ticket is ended.
+/// Maximum number of unauthenticated connections. Beyond it, the oldest is closed.
 const STRANGERS_MAX: usize = 16;
-/// For the ticket; and after an error of the listener, which mostly lacks descriptors.
+/// Timeout for reading the access token, and the delay after an accept error (usually file descriptor exhaustion).
 const SHORT: Duration = Duration::from_secs(5);
 
-/// See the module.
 pub struct WorkerCopyStore {
     folder: PathBuf,
     port: u16,
@@ -42,7 +41,7 @@ pub struct WorkerCopyStore {
 }
 
 impl WorkerCopyStore {
-    /// Offers the copy in this folder, if there is one.
+    /// Opens the directory and serves the copy in it, if there is one.
     pub fn open(folder: PathBuf, port: u16) -> Arc<Self> {
         let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
         let spare = Arc::new(Self { folder, port, is_offered, changing });
@@ -52,7 +51,7 @@ impl WorkerCopyStore {
         spare
     }
 
-    /// Takes from a voter what it lacks of this copy.
+    /// Updates the stored copy, fetching missing entries from the voter.
     pub(super) async fn keep(
         self: &Arc<Self>,
         session: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -67,7 +66,10 @@ impl WorkerCopyStore {
             let entry: Bytes = frame::hear(session, FRAME_BYTES, PATIENCE).await?;
             let digest = copy.entries[place as usize];
             let path = self.folder.join(digest.name());
-            ensure!(Digest::of(&entry) == digest, "an entry is not the one that was announced");
+            ensure!(
+                Digest::of(&entry) == digest,
+                "a backup entry does not match its announced digest"
+            );
             spawn_blocking(move || atomic_file::replace(&path, &entry)).await??;
         }
         let spare = Arc::clone(self);
@@ -76,7 +78,7 @@ impl WorkerCopyStore {
         Ok(())
     }
 
-    /// The places of the entries that are not here, or are damaged.
+    /// Returns the indices of missing or corrupt entries.
     fn lacking(&self, copy: &WorkerCopy) -> io::Result<Vec<u32>> {
         std::fs::create_dir_all(&self.folder)?;
         let has = |digest: &Digest| {
@@ -107,7 +109,7 @@ impl WorkerCopyStore {
             Ok(listener) => drop(tokio::spawn(Arc::clone(self).listen(listener))),
             Err(error) => {
                 self.is_offered.store(false, Ordering::Relaxed);
-                tracing::warn!(%error, port = self.port, "the copy of the state cannot be offered");
+                tracing::warn!(%error, port = self.port, "cannot listen for downloads of the state backup");
             }
         }
     }
@@ -128,8 +130,8 @@ impl WorkerCopyStore {
             let spare = Arc::clone(&self);
             strangers.push_back(tokio::spawn(async move {
                 let Ok(copy) = spare.admit(&mut stream).await else { return };
-                tracing::info!(%remote, "the copy of the state is fetched");
-                // It is no stranger any more. If it is cut short, what it has got has no end.
+                tracing::info!(%remote, "serving a download of the state backup");
+                // The client is authenticated, so it leaves the limited pool. An interrupted download lacks the end marker.
                 tokio::spawn(async move { drop(spare.give(&mut stream, copy).await) });
             }));
         }
@@ -140,7 +142,7 @@ impl WorkerCopyStore {
         timeout(SHORT, stream.read_exact(&mut ticket)).await??;
         let copy: WorkerCopy =
             postcard::from_bytes(&tokio::fs::read(self.folder.join(LIST)).await?)?;
-        (Digest::of(&ticket) == copy.ticket).then_some(copy).context("another ticket")
+        (Digest::of(&ticket) == copy.ticket).then_some(copy).context("wrong backup access token")
     }
 
     async fn give(
@@ -163,7 +165,7 @@ mod tests {
 
     const TICKET: [u8; 32] = [7; 32];
 
-    /// Gives the places of those that were sent.
+    /// Returns the indices of the entries sent.
     async fn hand_over(
         spare: &Arc<WorkerCopyStore>,
         entries: &[&'static [u8]],
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_writes_what_has_changed_and_gives_a_whole_copy_for_the_ticket_alone() {
+    async fn worker_writes_only_changes_and_serves_copy_only_with_token() {
         let folder = tempfile::tempdir().expect("a folder");
         let spare = WorkerCopyStore::open(folder.path().join("spare"), 0);
         assert_eq!(hand_over(&spare, &[b"a", b"b"], 9).await, [0, 1]);

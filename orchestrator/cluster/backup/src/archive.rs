@@ -1,10 +1,10 @@
-//! A backup as one file, or one stream: the objects that a bucket would have, one behind the other.
+//! Backup archive format: the objects that a bucket would hold, concatenated into one file or stream.
 //!
 //! ```text
 //!   BEGINNING │ entry … │ end          entry: u8 length of the name │ u32 length of the object, little-endian │ name │ object
 //! ```
 //!
-//! The end is an entry without a name. If it holds something, that is why the writer has given up.
+//! The end marker is an entry with an empty name. Its content, if any, is the error that aborted the writer.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,38 +18,35 @@ use crate::error::{BackupError, aside};
 use crate::format::OBJECT_BYTES_MAX;
 use crate::object_store::ObjectSource;
 
-/// The first bytes of each.
+/// Magic bytes at the start of an archive.
 pub const BEGINNING: &[u8; 16] = b"podium backup 1\n";
-/// Of the reason for giving up, no more is told.
+/// Maximum length reported of the writer's error message.
 const REASON_BYTES_MAX: u64 = 2048;
 
-/// Names have less than a hundred bytes, and objects at most [`OBJECT_BYTES_MAX`].
+/// Encodes an entry. Names are shorter than 100 bytes, and objects are at most [`OBJECT_BYTES_MAX`].
 pub(crate) fn entry(name: &str, object: &[u8]) -> Vec<u8> {
     let length = (object.len() as u32).to_le_bytes();
     [&[name.len() as u8], &length[..], name.as_bytes(), object].concat()
 }
 
-/// The last bytes of one: `failure` is empty if it is whole.
+/// Encodes the end marker. `failure` is empty for a complete archive.
 #[must_use]
 pub fn end(failure: &str) -> Vec<u8> {
     entry("", failure.as_bytes())
 }
 
-/// A file that is read.
+/// An archive file opened for reading.
 #[derive(Debug)]
 pub struct Archive {
     file: Arc<File>,
     places: OffsetIndex,
 }
 
-/// Where each object begins, and how long it is.
+/// Offset and length of each object, by name.
 type OffsetIndex = BTreeMap<String, (u64, usize)>;
 
 impl Archive {
-    /// Finds the objects. Blocks.
-    ///
-    /// # Errors
-    /// It cannot be read, is none, or is not whole.
+    /// Indexes the archive's objects with blocking I/O. Fails if the file is unreadable, incomplete or not an archive.
     pub fn open(mut file: File) -> Result<Self, BackupError> {
         Ok(Self { places: places(&mut file)?, file: Arc::new(file) })
     }
@@ -58,14 +55,14 @@ impl Archive {
 pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, BackupError> {
     let unfit = |why: &str| BackupError::NoArchive(why.to_owned());
     let short = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => unfit("it is cut short"),
+        io::ErrorKind::UnexpectedEof => unfit("the file is truncated"),
         _ => error.into(),
     };
     let (mut beginning, mut places) = ([0; BEGINNING.len()], OffsetIndex::new());
     file.rewind()?;
     file.read_exact(&mut beginning).map_err(short)?;
     if beginning != *BEGINNING {
-        return Err(unfit("it begins as something else"));
+        return Err(unfit("the file has no backup header"));
     }
     loop {
         let mut head = [0; 5];
@@ -80,7 +77,7 @@ pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, Backu
             file.by_ref().take(REASON_BYTES_MAX.min(length.into())).read_to_end(&mut reason)?;
             return Err(unfit(&String::from_utf8_lossy(&reason).replace(char::is_control, " ")));
         } else if length as usize > OBJECT_BYTES_MAX {
-            return Err(unfit("one of its parts is too large"));
+            return Err(unfit("an entry exceeds the size limit"));
         }
         let at = file.seek(SeekFrom::Current(length.into()))?.saturating_sub(u64::from(length));
         places.insert(String::from_utf8_lossy(&name).into_owned(), (at, length as usize));
@@ -108,14 +105,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_cut_short_or_was_given_up_is_no_backup() {
+    fn truncated_or_aborted_archive_is_rejected() {
         let read = |bytes: &[u8]| places(&mut io::Cursor::new(bytes)).map_err(|it| it.to_string());
         let whole = [&BEGINNING[..], &entry("a", b"bc"), &end("")].concat();
         assert_eq!(read(&whole), Ok(OffsetIndex::from([("a".to_owned(), (22, 2))])));
         for length in 0..whole.len() {
-            assert!(read(&whole[..length]).is_err_and(|it| it.contains("cut short")), "{length}");
+            assert!(read(&whole[..length]).is_err_and(|it| it.contains("truncated")), "{length}");
         }
         let given_up = [&BEGINNING[..], &entry("a", b"bc"), &end("no\x1bleader")].concat();
-        assert_eq!(read(&given_up), Err("it is no whole backup: no leader".to_owned()));
+        assert_eq!(
+            read(&given_up),
+            Err("invalid or incomplete backup archive: no leader".to_owned())
+        );
     }
 }

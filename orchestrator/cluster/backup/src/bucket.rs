@@ -1,8 +1,8 @@
-//! A folder of a bucket, at a server that speaks S3. Each key has one of its own, so nothing is ever removed by who cannot read it.
+//! S3 backup storage. Each backup key has its own prefix in the bucket, so a cluster never deletes backups that it cannot read.
 //!
-//! Four requests are used: `PutObject`, `GetObject`, `DeleteObject` and `ListObjectsV2`, signed in their query (Signature Version 4).
-//! Uploads carry `Content-MD5`, which buckets with Object Lock require. Deletes name no version, so in such a bucket they add a delete
-//! marker and the locked data stays.
+//! Four requests are used: `PutObject`, `GetObject`, `DeleteObject` and `ListObjectsV2`, with presigned URLs (Signature Version 4). Uploads
+//! carry `Content-MD5`, which buckets with Object Lock require. Deletes name no version, so in such a bucket they add a delete marker and
+//! the locked data stays.
 
 use std::time::Duration;
 
@@ -21,40 +21,37 @@ use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
 use crate::object_store::{ObjectSink, ObjectSource};
 
-/// As much as servers let clocks differ.
+/// Validity of a presigned URL, equal to the clock skew that servers tolerate.
 const SIGNED_FOR: Duration = Duration::from_secs(900);
-/// Before each further attempt. Servers ask to be spared now and then, and a backup is thousands of requests.
+/// Retry delays. Servers throttle occasionally, and a backup makes thousands of requests.
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
-/// A thousand names each: a list that goes on behind ten terabytes of chunks is taken to have no end.
+/// Maximum number of listing pages, of 1,000 names each. A listing of more than 10 TB of chunks is treated as endless.
 const PAGES_MAX: usize = 10_000;
 const CONTENT_MD5: &str = "content-md5";
 
-/// See the module.
 #[derive(Debug)]
 pub struct Bucket {
     client: reqwest::Client,
     bucket: rusty_s3::Bucket,
     credentials: Credentials,
-    /// Ends with a slash.
+    /// Object key prefix, ending with a slash.
     folder: String,
 }
 
 impl Bucket {
-    /// No request lives longer.
+    /// Timeout for every request.
     pub const REQUEST_LIMIT: Duration = Duration::from_secs(60);
 
-    /// Asks nothing yet. `access`: the id of an access key, and its secret.
-    ///
-    /// # Errors
-    /// The endpoint and the bucket make no address.
+    /// Creates a client without contacting the server. `access` is the access key ID and secret. Fails if the endpoint and bucket do not
+    /// form a valid URL.
     pub fn new(
         client: reqwest::Client,
         at: &BackupBucket,
         access: (String, String),
         key: &Key,
     ) -> Result<Self, BackupError> {
-        let unfit = |why: String| BackupError::Bucket(format!("has no address: {why}"));
+        let unfit = |why: String| BackupError::Bucket(format!("has an invalid URL: {why}"));
         let endpoint = Url::parse(&at.endpoint).map_err(|error| unfit(error.to_string()))?;
         let style = if at.virtual_hosted { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let bucket = rusty_s3::Bucket::new(endpoint, style, at.bucket.clone(), at.region.clone());
@@ -68,10 +65,7 @@ impl Bucket {
         })
     }
 
-    /// Removes an object, if it is there. It is not tried again: the reason for it may have passed by then.
-    ///
-    /// # Errors
-    /// The server's.
+    /// Deletes an object if it exists. Never retries, because the object may be needed again by then.
     pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
         let path = self.path(name);
         let url = self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
@@ -135,7 +129,7 @@ fn parse_listing(body: &[u8]) -> Result<ListObjectsV2Response, BackupError> {
     ListObjectsV2::parse_response(&[root, content].concat()).map_err(|it| invalid(it.to_string()))
 }
 
-/// Of a refusal, only the code is told: the rest may quote the request.
+/// Returns the body of a successful response. Errors report only the S3 error code, because the rest may quote the request.
 fn accepted(name: &str, (status, body): S3Response) -> Result<Vec<u8>, BackupError> {
     if status.is_success() {
         return Ok(body);
@@ -145,7 +139,7 @@ fn accepted(name: &str, (status, body): S3Response) -> Result<Vec<u8>, BackupErr
     let code: String = behind.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
     Err(match code.as_str() {
         "NoSuchKey" => BackupError::Missing(name.to_owned()),
-        _ => BackupError::Bucket(format!("answers {} {code} about {name}", status.as_u16())),
+        _ => BackupError::Bucket(format!("returned {} {code} for {name}", status.as_u16())),
     })
 }
 
@@ -164,7 +158,7 @@ impl ObjectSource for Bucket {
                     return Ok(names);
                 }
             }
-            Err(BackupError::Bucket("gives a list without end".to_owned()))
+            Err(BackupError::Bucket("sent a listing that exceeds the page limit".to_owned()))
         })
     }
 

@@ -1,46 +1,42 @@
-//! Why a backup cannot be written or read.
+//! Errors from reading and writing backups.
 
 use std::io;
 
-/// See the module.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// A text that should be a key.
-    #[error("this is no key of backups")]
+    #[error("invalid backup key")]
     NoKey,
-    /// Its seal does not hold.
-    #[error("{0} is damaged, or of another key")]
+    /// An object failed authenticated decryption.
+    #[error("{0} is damaged or was encrypted with a different key")]
     Damaged(String),
-    /// It is genuine, and this version does not know its form.
+    /// An object is authentic but has an unknown format.
     #[error("{0} was written by a later version of Podium")]
     Unknown(String),
-    /// Something leads to it.
+    /// A referenced object does not exist.
     #[error("{0} is missing")]
     Missing(String),
-    /// Not one root.
-    #[error("there is no backup of this key")]
+    /// The storage holds no backup root.
+    #[error("there is no backup for this key")]
     Empty,
-    /// It is genuine, and does not fit the rest.
-    #[error("the backup contradicts itself: {0}")]
+    /// An object is authentic but contradicts the rest of the backup.
+    #[error("the backup is inconsistent: {0}")]
     Inconsistent(String),
-    /// A file is none of ours, or has no end.
-    #[error("it is no whole backup: {0}")]
+    /// The file is not an archive or has no end marker.
+    #[error("invalid or incomplete backup archive: {0}")]
     NoArchive(String),
-    /// Of a file.
     #[error("cannot read the file")]
     File(#[from] io::Error),
-    /// Its name, its endpoint, or what it has answered.
+    /// Invalid bucket name or endpoint, or an error response.
     #[error("the bucket {0}")]
     Bucket(String),
-    /// No answer.
-    #[error("the bucket is not reached")]
+    #[error("cannot reach the bucket")]
     Unreached(#[source] reqwest::Error),
-    /// The receiver of a stream, or the thread that seals.
-    #[error("nobody takes the backup any more")]
+    /// The stream's receiver or the encryption thread has gone away.
+    #[error("the backup was aborted because its receiver has stopped")]
     Abandoned,
 }
 
-/// Does what computes or blocks on a thread of its own: the caller's has heartbeats to send.
+/// Runs CPU-bound or blocking work on another thread, because the caller's thread must keep sending heartbeats.
 pub(crate) async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {

@@ -1,8 +1,8 @@
-//! What a backup consists of. All of it is postcard, and frozen: another shape is another variant of `VersionedManifest`.
+//! Backup data format. The postcard encoding must not change: a new layout needs a new variant of `VersionedManifest`.
 //!
 //! ```text
-//!   root ──► pages of the state ──► chunks of records, in the order of their keys
-//!     └────► pages of each volume ──► chunks of a MiB at their offsets; where there is none, there are zeroes
+//!   root ──► index pages of the state ──► chunks of records, in key order
+//!     └────► index pages of each volume ──► 1 MiB chunks at their offsets; gaps read as zeroes
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,16 +15,16 @@ use serde::{Deserialize, Serialize};
 use crate::error::BackupError;
 use crate::key::hex;
 
-/// Of a volume: large enough for a request to be worth its round trip, and small enough for a few changes to cost little.
+/// Volume chunk size: large enough to amortize a round trip, small enough to keep incremental backups cheap.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// No object is larger. The largest is the root of a cluster with a hundred thousand volumes.
+/// Maximum object size, enough for the root of a cluster with 100,000 volumes.
 pub const OBJECT_BYTES_MAX: usize = 32 << 20;
-/// In front of the names of roots.
+/// Name prefix of root objects.
 pub(crate) const ROOTS: &str = "backups/";
-/// In front of those of pages and chunks.
+/// Name prefix of index pages and chunks.
 pub(crate) const CHUNKS: &str = "chunks/";
 
-/// Names a page or a chunk by its contents.
+/// Content address of an index page or chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContentId(pub(crate) [u8; 32]);
 
@@ -33,7 +33,7 @@ impl ContentId {
         format!("{CHUNKS}{}", hex(&self.0))
     }
 
-    /// `None` for what somebody else has put among the chunks.
+    /// Parses an object name. Returns `None` for foreign objects under the chunk prefix.
     pub(crate) fn of(name: &str) -> Option<Self> {
         let digits = name.strip_prefix(CHUNKS)?;
         let mut id = Self([0; 32]);
@@ -44,73 +44,72 @@ impl ContentId {
     }
 }
 
-/// Keys of the store, and their values.
+/// Key-value pairs of the store.
 pub type Records = Vec<(String, Bytes)>;
-/// Chunks, each with its offset in a volume.
+/// An index page: chunk IDs with their offsets in a volume.
 pub(crate) type ChunkIndex = Vec<(u64, ContentId)>;
 
-/// One backup.
+/// The manifest of one backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupManifest {
-    /// When the state was read, in seconds since 1970.
+    /// Unix time in seconds at which the state was read.
     pub taken: i64,
-    /// Of the store, then.
+    /// Store revision of the state.
     pub revision: u64,
-    /// What the machine config must say where it is restored, by the names of its fields.
+    /// Machine config values that the restore target must have, by field name.
     pub settings: BTreeMap<String, String>,
-    /// How many records the state has.
+    /// Number of records in the state.
     pub records: u64,
-    /// Its pages.
+    /// Index pages of the state.
     pub state: Vec<ContentId>,
-    /// Those whose bytes it has.
+    /// Volumes whose data is in the backup.
     pub volumes: Vec<Volume>,
-    /// Those that could not be read this time, and why. One may be among the volumes all the same, as of an earlier backup.
+    /// Unreadable volumes, each with its error. Such a volume may still be included with data from an earlier backup.
     pub failed: Vec<(String, String)>,
 }
 
-/// The bytes of one volume, or of a snapshot.
+/// The backup of one volume or snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// The name of its Allotment or ReplicatedVolume.
+    /// Name of the Allotment or ReplicatedVolume.
     pub handle: String,
-    /// Where it was used.
+    /// The node that used the volume.
     pub node: String,
-    /// The disk that it has to lie on; empty for any.
+    /// The required disk, or empty for any disk.
     pub disk: String,
-    /// It has no file system.
+    /// Whether this is a raw block volume.
     pub block: bool,
-    /// What it is to the cluster.
     pub sort: VolumeKind,
-    /// How large it is.
+    /// Volume size.
     pub bytes: u64,
-    /// When it was read, in seconds since 1970.
+    /// Unix time in seconds at which the volume was read.
     pub taken: i64,
-    /// How many chunks it has.
+    /// Number of chunks.
     pub chunks: u64,
-    /// Its pages.
+    /// Index pages of the volume.
     pub pages: Vec<ContentId>,
 }
 
-/// What a [`Volume`] is.
+/// The type of a [`Volume`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeKind {
-    /// A volume of `local`.
+    /// A volume of the `local` StorageClass.
     #[default]
     Local,
-    /// A snapshot that somebody has taken.
+    /// A snapshot taken by a user.
     Snapshot,
-    /// A volume of `replicated`.
+    /// A volume of the `replicated` StorageClass.
     Replicated,
 }
 
-/// A root, as it is sealed.
+/// Versioned encoding of a backup root.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VersionedManifest {
     First(BackupManifest),
 }
 
 impl BackupManifest {
-    /// `20270301T030000Z-4711`. Of two, the one with the higher revision is the later, whatever the clocks have said.
+    /// Returns the backup name, such as `20270301T030000Z-4711`. Backups are ordered by revision, regardless of their timestamps.
     #[must_use]
     pub fn name(&self) -> String {
         let taken = Timestamp::from_second(self.taken).unwrap_or_default();
@@ -118,7 +117,7 @@ impl BackupManifest {
     }
 }
 
-/// The revision in the name of a backup; `None` if it is no such name.
+/// Parses the revision from a backup name. Returns `None` if the name is invalid.
 pub(crate) fn revision_of(name: &str) -> Option<u64> {
     let (time, revision) = name.split_once('-')?;
     time.bytes().all(|it| it.is_ascii_alphanumeric()).then(|| revision.parse().ok())?
@@ -128,7 +127,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("all lists here know their lengths")
 }
 
-/// Of what the key has vouched for.
+/// Decodes data that has already been authenticated with the backup key.
 pub(crate) fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
     postcard::from_bytes(bytes).map_err(|_| BackupError::Unknown(name.to_owned()))
 }

@@ -1,8 +1,8 @@
-//! What is read before the key has vouched for it, for a fuzzer.
+//! Fuzz targets for backup data that is parsed before authentication.
 
 use crate::{Key, archive};
 
-/// A file, and each object that is found in it.
+/// Parses an archive and each object in it.
 pub fn file(bytes: &[u8]) {
     let key = Key::new([0; 32]);
     for (name, (at, length)) in
@@ -13,7 +13,7 @@ pub fn file(bytes: &[u8]) {
     }
 }
 
-/// Such files.
+/// Seed corpus of archives.
 #[must_use]
 pub fn files() -> Vec<Vec<u8>> {
     let (key, name) = (Key::new([0; 32]), crate::format::ContentId([0; 32]).name());

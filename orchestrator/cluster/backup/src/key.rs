@@ -1,11 +1,11 @@
-//! The one secret of a cluster's backups. Its administrator has it, and its voters, who know all that is in a backup anyway.
+//! Backup encryption key. It is held by the administrator and by the voters, which already have access to everything in a backup.
 //!
 //! ```text
-//!   sealed:  form │ 32 bytes: HMAC of name and form and contents │ the contents by ChaCha20-Poly1305, with a key made of those 32
+//!   encrypted object:  format │ 32-byte HMAC of name, format and contents │ ChaCha20-Poly1305 ciphertext, keyed from that HMAC
 //! ```
 //!
-//! So no key seals two different things, and no random number is needed: the same contents are the same bytes again, by which a worker
-//! knows what it has. The name is vouched for too: nothing can be passed off as something else. Each purpose has a key of its own.
+//! No derived key encrypts two different plaintexts, so no random nonce is needed. Encryption is deterministic, which lets a worker
+//! recognize the entries it already has. The name is authenticated too, so objects cannot be swapped. Each purpose has its own derived key.
 
 use std::fmt::{self, Write as _};
 use std::io::{Read as _, Write as _};
@@ -22,55 +22,51 @@ use crate::error::BackupError;
 use crate::format::{ContentId, OBJECT_BYTES_MAX};
 
 const LABEL: &str = "podium-backup-key-1:";
-/// The forms, which are on disks.
+/// Format tags. The values are persisted.
 const PLAIN: u8 = 1;
 const DEFLATED: u8 = 2;
 
-/// See the module.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; 32]);
 
 impl Key {
-    /// Of bytes that nobody can guess.
+    /// Creates a key from cryptographically random bytes.
     #[must_use]
     pub fn new(random: [u8; 32]) -> Self {
         Self(random)
     }
 
-    /// Reads what [`Key::text`] has written.
-    ///
-    /// # Errors
-    /// [`BackupError::NoKey`].
+    /// Parses the output of [`Key::text`].
     pub fn parse(text: &[u8]) -> Result<Self, BackupError> {
         let encoded = text.trim_ascii().strip_prefix(LABEL.as_bytes());
         let bytes = encoded.and_then(|it| URL_SAFE_NO_PAD.decode(it).ok());
         bytes.and_then(|it| it.try_into().ok()).map(Self).ok_or(BackupError::NoKey)
     }
 
-    /// One line, which is the secret.
+    /// Encodes the secret key as one line.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{LABEL}{}\n", URL_SAFE_NO_PAD.encode(self.0))
     }
 
-    /// What it is called: no secret.
+    /// Returns a non-secret identifier of the key.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         hex(&self.derive("fingerprint", &[])[..8])
     }
 
-    /// For which a worker gives its copy. It opens nothing.
+    /// Returns the access token for downloading a worker's copy. The token cannot decrypt anything.
     #[must_use]
     pub fn ticket(&self) -> [u8; 32] {
         self.derive("ticket", &[])
     }
 
-    /// What a chunk is called. Without the key nobody can tell whether it holds what he guesses.
+    /// Returns a chunk's ID. The hash is keyed, so that guessed contents cannot be confirmed without the key.
     pub(crate) fn id(&self, contents: &[u8]) -> ContentId {
         ContentId(self.derive("id", &[contents]))
     }
 
-    /// `pack`: whether it may be compressed, by which its size says something of what is in it.
+    /// Encrypts an object. `pack` allows compression, which makes the size leak information about the contents.
     pub(crate) fn seal(&self, name: &str, contents: &[u8], pack: bool) -> Vec<u8> {
         let packed = pack.then(|| deflate(contents)).flatten();
         let (form, contents) = packed.as_deref().map_or((PLAIN, contents), |it| (DEFLATED, it));
@@ -83,7 +79,7 @@ impl Key {
         sealed
     }
 
-    /// The contents of what was sealed under this name.
+    /// Authenticates and decrypts an object that was encrypted under this name.
     pub(crate) fn open(&self, name: &str, mut sealed: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let damaged = || BackupError::Damaged(name.to_owned());
         let (head, body) = sealed.split_first_chunk_mut::<33>().ok_or_else(damaged)?;
@@ -118,12 +114,12 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Each key is used once.
+/// A constant nonce is safe because each key is used once.
 fn only_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// `None` if that saves nothing.
+/// Returns `None` if compression saves no space.
 fn deflate(contents: &[u8]) -> Option<Vec<u8>> {
     let mut packer = DeflateEncoder::new(Vec::new(), Compression::fast());
     packer.write_all(contents).ok()?;
@@ -150,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sealed_opens_with_its_key_and_its_name_and_all_its_bits() {
+    fn decryption_requires_same_key_name_and_ciphertext() {
         let (key, contents) = (Key::new([1; 32]), b"swordfish".repeat(20));
         for pack in [false, true] {
             let sealed = key.seal("a", &contents, pack);
@@ -169,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_one_line_and_shows_in_no_log() {
+    fn key_round_trips_as_text_and_is_redacted_in_debug() {
         let key = Key::new([7; 32]);
         assert_eq!(Key::parse(key.text().as_bytes()).expect("a key"), key);
         assert!(Key::parse(&key.text().as_bytes()[..40]).is_err());

@@ -1,27 +1,25 @@
-//! Backups of a cluster: all that its store has, and the bytes of its volumes.
+//! Encrypted, deduplicated backups of the cluster store and volume data.
 //!
 //! ```text
-//!   backups/<name> ─ a root ──► pages ──► chunks          chunks/<id> ─ named by what they hold, so each is kept once
+//!   backups/<name> ─ root ──► index pages ──► chunks       chunks/<id> ─ content-addressed, stored once
 //!
-//!   Writer ──► Sink: a bucket, a file, a worker          Shelf: a bucket, a file ──► Reader ──► a rehearsal, a restore
+//!   writer ──► bucket, file or worker                      bucket or file ──► reader ──► rehearsal (verification) or restore
 //! ```
 //!
-//! | module | job |
-//! |---|---|
-//! | [`Key`] | seals, opens and names all of it |
-//! | [`format`] | roots, pages and chunks |
-//! | [`archive`], [`Bucket`] | where they lie: in one file, or at a server that speaks S3 |
-//! | [`schedule`] | what is due: pure |
-//! | [`restore`] | what becomes of a backup on other machines: pure |
-//! | [`wire`] | what the command line, voters and workers say to each other |
+//! - [`Key`]: encryption, decryption and content addressing.
+//! - [`format`]: roots, index pages and chunks.
+//! - [`archive`], [`Bucket`]: storage in a single file or in S3.
+//! - [`schedule`]: job scheduling, without I/O.
+//! - [`restore`]: adapting a backup to different machines, without I/O.
+//! - [`wire`]: the protocol between the CLI, voters and workers.
 //!
-//! Deliberately elsewhere: where state and volumes come from, and where they go (`node::backup`).
+//! The backup service reads and writes the live state and volumes.
 //!
 //! # Invariants
 //!
-//! - Nothing is parsed that the key has not vouched for, but for the frames of a file and a bucket's list of names.
-//! - A root is written after all that it leads to, and removed before any of it.
-//! - What cannot be read is never taken for empty: nothing is removed while a backup that stays cannot be followed.
+//! - Only authenticated data is parsed, except for archive framing and bucket listings.
+//! - A root is written after everything it references, and deleted before any of it.
+//! - Unreadable data is never treated as empty: nothing is deleted while a retained backup cannot be traversed.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,26 +1,26 @@
-//! Where sealed objects lie, by their names. Neither end is believed.
+//! Storage traits for named, encrypted backup objects. Sources and sinks are both untrusted.
 
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::error::BackupError;
 
-/// From which objects are taken.
+/// A source of backup objects.
 pub trait ObjectSource: Send + Sync {
-    /// All names that begin so.
+    /// Lists all object names with this prefix.
     fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>>;
 
-    /// One object, or [`BackupError::Missing`].
+    /// Reads an object, or fails with [`BackupError::Missing`].
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>>;
 }
 
-/// To which they go.
+/// A destination for backup objects.
 pub trait ObjectSink: Send + Sync {
-    /// Takes one, in place of any that has its name.
+    /// Writes an object, replacing any with the same name.
     fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>>;
 }
 
-/// Who receives gets the entries of an [archive](crate::archive).
+/// Sends objects to the channel as [archive](crate::archive) entries.
 impl ObjectSink for mpsc::Sender<Vec<u8>> {
     fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>> {
         let entry = crate::archive::entry(name, &sealed);

@@ -1,4 +1,4 @@
-//! Reading a backup. Every byte that is given out is one that was put in, at that place.
+//! Backup reader. Both the contents and the position of all returned data are authenticated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,32 +13,27 @@ use crate::format::{
 use crate::key::Key;
 use crate::object_store::ObjectSource;
 
-/// Chunks that are under way at once: they hide a bucket's round trips, and take a MiB each.
+/// Number of chunks read ahead to hide bucket latency. Each uses 1 MiB.
 const AHEAD: usize = 4;
 
-/// See the module.
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
-    /// What opens it.
     pub key: &'a Key,
-    /// Where it lies.
+    /// The storage that holds the backups.
     pub shelf: &'a dyn ObjectSource,
 }
 
-/// What a rehearsal has read.
+/// Amount of data verified by a restore rehearsal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Of the state.
+    /// Number of state records.
     pub records: u64,
-    /// Of volumes, without their zeroes.
+    /// Volume bytes, excluding all-zero chunks.
     pub bytes: u64,
 }
 
 impl<'a> Reader<'a> {
-    /// The names of the backups, the latest last.
-    ///
-    /// # Errors
-    /// The shelf's.
+    /// Lists backup names, oldest first.
     pub async fn names(&self) -> Result<Vec<String>, BackupError> {
         let listed = self.shelf.list(ROOTS).await?;
         let names = listed.iter().filter_map(|name| name.strip_prefix(ROOTS));
@@ -46,10 +41,7 @@ impl<'a> Reader<'a> {
         Ok(sorted.into_iter().map(|(_, name)| name.to_owned()).collect())
     }
 
-    /// The backup of this name; without one, the latest.
-    ///
-    /// # Errors
-    /// There is none, or it cannot be read.
+    /// Reads the root of the named backup, or of the latest if no name is given.
     pub async fn root(&self, name: Option<&str>) -> Result<BackupManifest, BackupError> {
         let name = match name {
             Some(name) => format!("{ROOTS}{name}"),
@@ -59,22 +51,19 @@ impl<'a> Reader<'a> {
         Ok(root)
     }
 
-    /// The state, some records at a time.
+    /// Streams the state records in batches.
     #[must_use]
     pub fn state(self, root: &BackupManifest) -> BoxStream<'a, Result<Records, BackupError>> {
         self.chunks(root.state.clone()).map(|chunk| decode("the state", &chunk?.1)).boxed()
     }
 
-    /// The parts of a volume that are not zeroes, in order, each with its offset.
+    /// Streams a volume's non-zero chunks in order, with their offsets.
     #[must_use]
     pub fn parts(self, volume: &Volume) -> BoxStream<'a, Result<(u64, Vec<u8>), BackupError>> {
         self.chunks(volume.pages.clone())
     }
 
-    /// Reads all that a restore would, checks it, and keeps nothing.
-    ///
-    /// # Errors
-    /// The first thing that would make a restore fail.
+    /// Reads and verifies everything that a restore needs, discarding the data. Returns the first error that would fail a restore.
     pub async fn rehearse(&self, root: &BackupManifest) -> Result<VerifyReport, BackupError> {
         let wrong = |what: String| Err(BackupError::Inconsistent(what));
         let (mut read, mut state) = (VerifyReport::default(), self.state(root));
@@ -85,32 +74,35 @@ impl<'a> Reader<'a> {
             for (key, value) in records {
                 let is_object = key.starts_with("/registry/");
                 if is_object && serde_json::from_slice::<IgnoredAny>(&value).is_err() {
-                    return wrong(format!("{key} is no object"));
+                    return wrong(format!("{key} is not valid JSON"));
                 }
                 moving.rewrite(key, value)?;
                 read.records = read.records.saturating_add(1);
             }
         }
         if read.records != root.records {
-            return wrong(format!("it has {} records of {}", read.records, root.records));
+            return wrong(format!("found {} records, expected {}", read.records, root.records));
         }
         for volume in &root.volumes {
             let (mut parts, mut count) = (self.parts(volume), 0_u64);
             while let Some((at, data)) = parts.try_next().await? {
                 if at.saturating_add(data.len() as u64) > volume.bytes {
-                    return wrong(format!("{} has bytes behind its end", volume.handle));
+                    return wrong(format!("volume {} has data beyond its end", volume.handle));
                 }
                 read.bytes = read.bytes.saturating_add(data.len() as u64);
                 count = count.saturating_add(1);
             }
             if count != volume.chunks {
-                return wrong(format!("{} has {count} chunks of {}", volume.handle, volume.chunks));
+                return wrong(format!(
+                    "volume {} has {count} chunks, expected {}",
+                    volume.handle, volume.chunks
+                ));
             }
         }
         Ok(read)
     }
 
-    /// Adds these pages and their chunks to what is needed.
+    /// Marks these index pages and their chunks as referenced.
     pub(crate) async fn mark(
         &self,
         pages: &[ContentId],

@@ -1,11 +1,11 @@
-//! What becomes of a backup on other machines: pure.
+//! Restore planning: adapts a backup to different machines, without I/O.
 //!
 //! ```text
 //!   a new cluster ──► cleared, its revisions raised ──► volumes ──► objects, rewritten ──► identity, in one transaction
 //! ```
 //!
-//! The new cluster keeps its machines, and nothing else. Volumes come before the objects that name them, so no node misses one, and no
-//! pod starts without. Each step may be repeated.
+//! The new cluster keeps only its machines. Volumes are restored before the objects that reference them, so that no node finds a volume
+//! missing and no pod starts without its data. Each step is idempotent.
 
 mod hold;
 mod keys;
@@ -19,10 +19,11 @@ pub use placement::{FreeSpace, place};
 
 use crate::format::BackupManifest;
 
-/// A store that writes a thousand times a second needs eleven days for so many revisions.
+/// Revisions skipped on restore: eleven days' worth at 1,000 writes per second.
 const GAP: u64 = 1_000_000_000;
 
-/// Where revisions go on: behind all that the old cluster may have given out after the backup, and any that was restored from it before.
+/// Returns the revision at which to resume. It exceeds any that the original cluster, or an earlier restore of this backup, may have
+/// issued.
 #[must_use]
 pub fn next_revision(root: &BackupManifest, now: jiff::Timestamp) -> u64 {
     let seconds = u64::try_from(now.as_second().saturating_sub(root.taken)).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What a bucket has that no backup needs which is to stay.
+//! Backup retention: finds the objects in a bucket that no retained backup references.
 
 use std::collections::BTreeSet;
 
@@ -6,11 +6,11 @@ use crate::error::BackupError;
 use crate::format::{CHUNKS, ContentId, ROOTS};
 use crate::read::Reader;
 
-/// The objects that may go if the latest `keep` backups stay, roots and then chunks: in that order, wherever removing them is cut short,
-/// each backup that is left is whole. Nobody may be writing meanwhile. `own`: the name of the backup that was just written.
+/// Returns the roots and chunks that can be deleted while retaining the latest `keep` backups. Deleting them in that order leaves every
+/// remaining backup complete, even if interrupted. No backup may be written concurrently. `own` names the backup just written.
 ///
 /// # Errors
-/// That is not the latest there, or one that stays cannot be followed to its chunks: then nobody knows what is needed.
+/// `own` is not the latest backup, or a retained backup cannot be traversed, so its references are unknown.
 pub async fn surplus(
     reader: Reader<'_>,
     own: &str,
@@ -18,10 +18,10 @@ pub async fn surplus(
 ) -> Result<[Vec<String>; 2], BackupError> {
     let names = reader.names().await?;
     let latest = names.last().ok_or(BackupError::Empty)?;
-    // A cluster that was built anew has lower revisions, and would remove each of its backups as the oldest.
+    // A rebuilt cluster has lower revisions and would prune each of its own backups as the oldest.
     if latest != own {
         return Err(BackupError::Bucket(format!(
-            "has {latest} as its latest backup, not {own}: if that is another cluster's, give this one another prefix"
+            "has {latest} as its latest backup, not {own}: if another cluster wrote it, give this cluster another prefix"
         )));
     }
     let (old, staying) = names.split_at(names.len().saturating_sub(keep.max(1)));

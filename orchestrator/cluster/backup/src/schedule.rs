@@ -1,7 +1,7 @@
-//! What a BackupPlan asks for now, and what its status is when that was done: pure.
+//! BackupPlan scheduling and status computation, without I/O.
 //!
-//! A job is due when the plan has changed, when its schedule has come round since it was tried, and some minutes after it has failed.
-//! Times that were missed are made up for once.
+//! A job is due when the plan has changed, when a scheduled time has passed since its last attempt, or a few minutes after a failure.
+//! Missed times result in a single catch-up run.
 
 use jiff::{SignedDuration, Timestamp};
 use podium_types::kinds::batch::cron_job::Schedule;
@@ -11,41 +11,41 @@ use podium_types::kinds::podium::backup_plan::{
 use podium_types::time::print_time;
 use serde_json::json;
 
-/// A bucket that was away is mostly back by then, and one that stays away costs two writes each time.
+/// Retry delay. Most bucket outages are over by then, and each failed attempt costs two writes.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
-/// What was tried later than this from now was noted by a wrong clock, and is not waited for.
+/// An attempt dated further than this in the future was recorded with a wrong clock and is ignored.
 const SKEW: SignedDuration = SignedDuration::from_hours(1);
-/// Of a condition's message.
+/// Maximum length of a condition message, in characters.
 const LETTERS_MAX: usize = 1000;
 
-/// What is done, in the order of [`CONDITIONS`].
+/// The jobs of a plan, in the order of [`CONDITIONS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Job {
-    /// A backup goes to the bucket, and old ones go.
+    /// Upload a backup to the bucket and prune old ones.
     Backup,
-    /// The latest there is read and checked.
+    /// Read and verify the latest backup in the bucket.
     Rehearsal,
-    /// Each worker gets the state.
+    /// Send the state backup to each worker.
     Workers,
 }
 
-/// What a plan asks for.
+/// The next action for a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextAction {
-    /// This, now.
+    /// Run this job now.
     Do(Job),
-    /// Nothing until then; or until it changes.
+    /// Wait until this time, or until the plan changes.
     Wait(Option<Timestamp>),
 }
 
-/// How a job has ended, with words for people.
+/// The outcome of a job, with a human-readable message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobOutcome {
-    /// All is as it should be.
+    /// The job fully succeeded.
     Done(String),
-    /// It has got to its end, and something is missing. It is not repeated before its time.
+    /// The job finished with an incomplete result. It is not retried before its next scheduled time.
     Partly(String),
-    /// It has not.
+    /// The job did not finish.
     Failed(String),
 }
 
@@ -59,12 +59,12 @@ impl Job {
     }
 }
 
-/// See the module.
+/// Returns the job that is due, or the time of the next one.
 #[must_use]
 pub fn next(plan: &BackupPlan, now: Timestamp) -> NextAction {
     let jobs = [Job::Backup, Job::Workers, Job::Rehearsal].into_iter();
     let times: Vec<_> = jobs.filter_map(|job| Some((job, due(plan, job, now)?))).collect();
-    // The one that has waited longest, so that a backup which takes longer than its period keeps no other job from being done.
+    // Pick the most overdue job, so that a backup that takes longer than its period cannot starve other jobs.
     match times.into_iter().min_by_key(|(_, at)| *at) {
         Some((job, at)) if at <= now => NextAction::Do(job),
         first => NextAction::Wait(first.map(|(_, at)| at)),
@@ -88,14 +88,14 @@ fn due(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestamp> {
         Some(run.generation) == metadata.generation && tried.duration_since(now) <= SKEW
     };
     let Some(tried) = run.tried.filter(is_current) else { return Some(Timestamp::MIN) };
-    // A rehearsal reads everything: it is repeated when there is something else to read.
+    // A rehearsal reads everything, so retry it only after a newer backup.
     let may_help = job != Job::Rehearsal || status.backup.succeeded > run.tried;
     let again = tried.checked_add(RETRY).ok().filter(|_| run.has_failed() && may_help);
     let planned = Schedule::parse(schedule, spec.time_zone.as_deref()).ok();
     planned.and_then(|it| it.next(tried)).into_iter().chain(again).min()
 }
 
-/// The status after a job of this plan.
+/// Returns the plan's status after a job.
 #[must_use]
 pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -> BackupPlanStatus {
     let (mut status, generation) = (plan.status.clone(), plan.metadata.generation);
@@ -106,7 +106,7 @@ pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -
         JobOutcome::Failed(words) => ("False", "Failed", words),
     };
     let run = job.run(&mut status);
-    // An attempt that fails in the second of a success must not pass for it.
+    // A failure in the same second as a success must not be mistaken for that success.
     let before = run.succeeded.filter(|before| *before == now);
     (run.tried, run.generation) = (Some(now), generation.unwrap_or_default());
     if !matches!(ending, JobOutcome::Failed(_)) {
@@ -117,7 +117,7 @@ pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -
     let kind = CONDITIONS[job as usize];
     let same = status.conditions.iter().find(|it| it["type"] == kind && it["status"] == holds);
     let since = same.map_or_else(|| json!(print_time(now)), |it| it["lastTransitionTime"].clone());
-    // Without a bucket, what was said of one would stand for ever.
+    // Without a bucket, the bucket conditions would stay stale forever.
     let has_bucket = plan.spec.s3.is_some();
     status.conditions.retain(|it| it["type"] != kind && has_bucket);
     status.conditions.push(json!({
@@ -142,7 +142,7 @@ mod tests {
             .expect("a plan")
     }
 
-    /// Does what is due then; those that are named fail.
+    /// Runs the jobs due at the given time, failing the listed ones.
     fn live(plan: &mut BackupPlan, time: &str, failing: &[Job]) -> Vec<Job> {
         let mut done = Vec::new();
         while let NextAction::Do(job) = next(plan, at(time)) {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_plan_does_everything_once_and_then_keeps_its_times() {
+    fn new_plan_runs_all_jobs_once_then_follows_schedule() {
         let (mut plan, all) = (plan(), [Job::Backup, Job::Workers, Job::Rehearsal]);
         assert_eq!(live(&mut plan, "01T10:00", &[]), all);
         assert_eq!(next(&plan, at("01T10:01")), NextAction::Wait(Some(at("01T12:00"))));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_backup_is_repeated_soon_and_a_failed_rehearsal_after_the_next_backup() {
+    fn failed_backup_retries_soon_and_rehearsal_after_next_backup() {
         let mut plan = plan();
         assert_eq!(live(&mut plan, "01T10:00", &[Job::Backup]), [Job::Backup, Job::Workers]);
         assert_eq!(live(&mut plan, "01T10:09", &[]), []);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_bucket_only_workers_get_anything() {
+    fn plan_without_bucket_only_distributes_to_workers() {
         let mut plan = plan();
         live(&mut plan, "01T10:00", &[Job::Backup]);
         (plan.metadata.generation, plan.spec.s3) = (Some(2), None);

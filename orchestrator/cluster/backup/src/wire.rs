@@ -1,6 +1,6 @@
-//! What is said about backups: by the command line to a voter's API, by a voter to a machine, and by a worker to who has its ticket.
+//! Backup wire protocols: CLI to a voter's API, voter to machine, and downloads of a worker's copy.
 //!
-//! Postcard, so the order of variants and fields is the format. Between machines it goes in frames.
+//! Messages use postcard, so the order of variants and fields is part of the format. Between machines they are sent in frames.
 
 use std::collections::BTreeMap;
 
@@ -10,159 +10,160 @@ use serde::{Deserialize, Serialize};
 use crate::format::Records;
 use crate::key::hex;
 
-/// In front of the paths below, which are for administrators.
+/// Prefix of the backup API paths, which are for administrators.
 pub const PATH: &str = "/podium/v1/backup/";
-/// GET: `{"fingerprint": …}`, null if there is none, and `"restoreHold": true` if the version enforces it. PUT: the text of a key.
+/// GET returns `{"fingerprint": …}` (null without a key), plus `"restoreHold": true` if this version enforces the hold. PUT sets the key
+/// from its text form.
 pub const KEY: &str = "key";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";
 /// GET: the [`RestoreProgress`] in JSON, or null. POST: a [`RestoreRequest`].
 pub const RESTORE: &str = "restore";
-/// POST: [`VolumeChunk`]s in frames, for the [`VolumeDelivery`] that the parameter [`ABOUT`] has in JSON.
+/// POST: framed [`VolumeChunk`]s for the [`VolumeDelivery`] given as JSON in the [`ABOUT`] parameter.
 pub const VOLUME: &str = "restore/volume";
 /// POST: [`Records`] of objects, for the backup that [`ABOUT`] names.
 pub const RECORDS: &str = "restore/records";
-/// POST: the [`Records`] of the cluster's identity, by which the restore of the backup that [`ABOUT`] names is done.
+/// POST: the [`Records`] of the cluster's identity. Completes the restore of the backup that [`ABOUT`] names.
 pub const END: &str = "restore/end";
-/// The one parameter of the query.
+/// The only query parameter.
 pub const ABOUT: &str = "about";
 
-/// On the Allotments of snapshots that are taken for a backup: the name of the voter that has ordered them. Empty on
-/// those that a restore makes. No backup has either.
+/// Label on the Allotments of backup snapshots, holding the requesting voter's name. It is empty on snapshots created by a restore. Both
+/// kinds are excluded from backups.
 pub const LABEL: &str = "podium.dev/backup-by";
-/// On a claim: with the value `false`, its volume is left out.
+/// PVC annotation. The value `false` excludes the volume from backups.
 pub const ANNOTATION: &str = "podium.dev/backup";
 
-/// Where a worker that has a copy gives it, as an [archive](crate::archive), to who first says the [ticket](crate::Key::ticket).
+/// Port on which a worker serves its copy as an [archive](crate::archive) to clients that first send the [access
+/// token](crate::Key::ticket).
 pub const COPY_PORT: u16 = 6447;
-/// No frame is larger than a chunk of records, or the list of those of a store of some GiB.
+/// Maximum frame size: enough for a chunk of records, or the chunk list of a store of several GiB.
 pub const FRAME_BYTES: usize = 4 << 20;
 
-/// SHA-256, by which a worker tells apart what it cannot read.
+/// A SHA-256 digest, which lets a worker identify entries that it cannot decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// Of these bytes.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
         Self(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// As the name of a file.
+    /// Returns the digest in hex, for use as a file name.
     #[must_use]
     pub fn name(&self) -> String {
         hex(&self.0)
     }
 }
 
-/// What a voter wants of a machine.
+/// A request from a voter to a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineRequest {
-    /// A snapshot: [`MachineResponse::Size`], and its [`VolumeChunk`]s.
+    /// Read a snapshot. The machine sends [`MachineResponse::Size`] and then the [`VolumeChunk`]s.
     Give(String),
-    /// To make a file: [`MachineResponse::Done`] if it is there, or [`MachineResponse::Go`], the [`VolumeChunk`]s, and then.
+    /// Create a file. The machine sends [`MachineResponse::Done`] if it exists. Otherwise it first sends [`MachineResponse::Go`] and
+    /// receives the [`VolumeChunk`]s.
     Take(File),
-    /// To keep this copy of the state in place of the last: [`MachineResponse::Wanted`], those entries, and [`MachineResponse::Done`].
+    /// Replace the stored state backup. The machine sends [`MachineResponse::Wanted`], receives those entries and sends
+    /// [`MachineResponse::Done`].
     Keep(WorkerCopy),
 }
 
-/// What the machine says.
+/// A machine's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineResponse {
-    /// It is on the disk.
+    /// The data is on disk.
     Done,
-    /// Why not.
+    /// The request failed for this reason.
     Refused(String),
-    /// It is ready for the pieces.
+    /// The machine is ready to receive data.
     Go,
-    /// How large the snapshot is.
+    /// Snapshot size in bytes.
     Size(u64),
-    /// The places in [`WorkerCopy::entries`] of those that it does not have.
+    /// Indices into [`WorkerCopy::entries`] of the entries that the machine lacks.
     Wanted(Vec<u32>),
 }
 
-/// Of a volume.
+/// One message of a volume data stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeChunk {
-    /// Bytes at an offset; none where they are zeroes.
+    /// Data at an offset. Empty for an all-zero chunk.
     Bytes(u64, Bytes),
-    /// That was all. Without it, nothing has come.
+    /// End of the stream. A transfer without it is discarded.
     End,
-    /// Why the rest cannot be read.
+    /// A read error that aborts the stream.
     Failed(String),
 }
 
 /// The file of a volume or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
-    /// That of its Allotment.
+    /// Name of the Allotment.
     pub name: String,
-    /// How large it is.
+    /// File size.
     pub bytes: u64,
-    /// It has no file system.
+    /// Whether this is a raw block volume.
     pub block: bool,
-    /// It is only read.
+    /// Whether this is a read-only snapshot.
     pub snapshot: bool,
-    /// Where it has to lie; empty for anywhere.
+    /// The required disk, or empty for any disk.
     pub disk: String,
 }
 
-/// A backup of the state, as a worker knows it.
+/// The index of a state backup held by a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCopy {
-    /// Of the ticket: a worker that is stolen does not even get the copies of others.
+    /// Digest of the access token, so that a stolen worker cannot download other workers' copies.
     pub ticket: Digest,
-    /// Of the entries of its archive, in their order.
+    /// Digests of the archive entries, in order.
     pub entries: Vec<Digest>,
 }
 
-/// A file, and where a restore puts it.
+/// A volume file to restore and its target machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDelivery {
     /// The name of the backup.
     pub backup: String,
-    /// Who gets it.
+    /// The target machine.
     pub machine: String,
-    /// What.
     pub file: File,
 }
 
-/// What a cluster has to know before it is given up for a backup.
+/// A request to start a restore, which the cluster validates before it is cleared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRequest {
     /// The name of the backup.
     pub backup: String,
-    /// Where revisions go on.
+    /// The revision at which the store resumes.
     pub revision: u64,
-    /// As in its root.
+    /// Required machine config values, from the backup's root.
     pub settings: BTreeMap<String, String>,
-    /// As in [`RestoreProgress`].
+    /// Volume placement, as in [`RestoreProgress`].
     pub places: BTreeMap<String, String>,
-    /// What will come at the end.
+    /// The identity records that the final step will write.
     pub identity: Records,
 }
 
-/// How far a restore is. It is JSON in the store, and its fields only grow.
+/// Progress of a restore. It is stored as JSON, so fields may only be added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreProgress {
     /// The name of the backup.
     pub backup: String,
-    /// Which machine gets the volumes of each that there was.
+    /// Maps each old machine to the machine that receives its volumes.
     pub places: BTreeMap<String, String>,
-    /// How far.
     pub phase: Phase,
 }
 
-/// Of a restore. Controllers run before the first, and after the last.
+/// Phase of a restore. Controllers are paused until the restore is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// The objects that the cluster was made with go.
+    /// The new cluster's initial objects are being deleted.
     Clearing,
-    /// Volumes and objects come.
+    /// Volumes and objects are being written.
     Filling,
-    /// It is the cluster of the backup.
+    /// The cluster has the backup's identity.
     Done,
 }
 

@@ -1,6 +1,6 @@
-//! Making a backup. Only what the receiver does not have yet is sealed and sent.
+//! Incremental backup writer. It encrypts and sends only the chunks that the destination lacks.
 //!
-//! Records and pages are cut where their contents say, not by their place, so one more record changes one chunk and one page.
+//! Chunk and page boundaries are content-defined, so adding a record changes one chunk and one index page.
 
 use std::collections::BTreeSet;
 
@@ -16,59 +16,51 @@ use crate::key::Key;
 use crate::object_store::{ObjectSink, ObjectSource};
 use crate::read::Reader;
 
-/// One key in so many ends a chunk, which then has some tens of KiB: what a worker has to write for an object that has changed.
+/// Average records per chunk. This gives chunks of tens of KiB, the amount a worker rewrites for one changed object.
 const RECORDS_IN_CHUNK: u8 = 32;
-/// A page ends at one chunk in 256, and here at the latest: equal chunks have equal names.
+/// Maximum entries per index page. One chunk ID in 256 ends a page, but a run of identical chunks might never do so.
 const PAGE_MAX: usize = 4096;
-/// They say what happened a moment ago, and change all the time.
+/// Events are excluded because they are short-lived and change constantly.
 const EVENTS: &str = "/registry/core/events/";
 const SECRETS: &str = "/registry/core/secrets/";
 
-/// See the module.
 pub struct Writer<'a> {
     key: &'a Key,
     sink: &'a dyn ObjectSink,
-    /// What the receiver has.
+    /// Chunks already at the destination.
     there: BTreeSet<ContentId>,
     sent_bytes: u64,
 }
 
-/// The chunks of one volume, so far.
+/// The chunk index of a volume being written.
 #[derive(Debug, Default)]
 pub struct Index {
     pages: Vec<ContentId>,
     open: ChunkIndex,
     chunks: u64,
-    /// Where the last chunk ends.
+    /// End offset of the last chunk.
     end: u64,
 }
 
 impl<'a> Writer<'a> {
-    /// For a receiver that has nothing, or nothing that can be relied on.
+    /// Creates a writer that assumes no usable chunks at the destination.
     #[must_use]
     pub fn new(key: &'a Key, sink: &'a dyn ObjectSink) -> Self {
         Self { key, sink, there: BTreeSet::new(), sent_bytes: 0 }
     }
 
-    /// Relies on the chunks that lie there.
-    ///
-    /// # Errors
-    /// The shelf's.
+    /// Reuses the chunks already in this storage.
     pub async fn build_on(&mut self, shelf: &dyn ObjectSource) -> Result<(), BackupError> {
         self.there.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| ContentId::of(name)));
         Ok(())
     }
 
-    /// What has gone to the receiver.
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
 
-    /// Writes the records of a store, which come in the order of their keys, and notes them in the root. Events are left out.
-    ///
-    /// # Errors
-    /// The receiver's.
+    /// Writes the store's records, which must be in key order, and adds them to the root. Skips Events.
     pub async fn state(
         &mut self,
         root: &mut BackupManifest,
@@ -82,7 +74,7 @@ impl<'a> Writer<'a> {
             let ends = next.as_ref().is_none_or(|(next, _)| resource(next) != resource(&key))
                 || digest(&SHA256, key.as_bytes()).as_ref()[0].is_multiple_of(RECORDS_IN_CHUNK)
                 || bytes >= CHUNK_BYTES;
-            // Who writes one Secret and sees sizes could guess at its neighbour, letter by letter.
+            // With compression, an attacker who can write one Secret and observe sizes could guess a neighbouring Secret byte by byte.
             let pack = key.starts_with("/registry/") && !key.starts_with(SECRETS);
             chunk.push((key, value));
             if ends {
@@ -97,10 +89,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes a part of a volume, behind those before. Zeroes cost nothing.
-    ///
-    /// # Errors
-    /// The receiver's; [`BackupError::Inconsistent`] for a part that is out of its place.
+    /// Writes the next chunk of a volume. All-zero chunks are not stored. Fails with [`BackupError::Inconsistent`] if the chunk is
+    /// misaligned or out of order.
     pub async fn part(
         &mut self,
         index: &mut Index,
@@ -109,7 +99,8 @@ impl<'a> Writer<'a> {
     ) -> Result<(), BackupError> {
         let fits = at >= index.end && at.is_multiple_of(CHUNK_BYTES as u64);
         let end = at.checked_add(CHUNK_BYTES as u64).filter(|_| fits && data.len() <= CHUNK_BYTES);
-        index.end = end.ok_or_else(|| BackupError::Inconsistent(format!("a part at {at}")))?;
+        index.end =
+            end.ok_or_else(|| BackupError::Inconsistent(format!("invalid chunk at offset {at}")))?;
         if data.iter().all(|byte| *byte == 0) {
             return Ok(());
         }
@@ -117,10 +108,7 @@ impl<'a> Writer<'a> {
         self.note(index, at, id).await
     }
 
-    /// The volume, with the parts that were written.
-    ///
-    /// # Errors
-    /// The receiver's.
+    /// Flushes the index and returns the volume with its written chunks.
     pub async fn volume(
         &mut self,
         mut index: Index,
@@ -130,11 +118,8 @@ impl<'a> Writer<'a> {
         Ok(Volume { chunks: index.chunks, pages: index.pages, ..volume })
     }
 
-    /// Gives a root the volumes that have failed as the latest backup before it has them. So the last that is known of a volume stays
-    /// for as long as it cannot be read, however few backups are kept.
-    ///
-    /// # Errors
-    /// The shelf's. What is damaged or gone there is no error: it cannot be carried over.
+    /// Copies the entries of failed volumes from the previous backup into the root. An unreadable volume thus keeps its last good data,
+    /// however few backups are retained. Corrupt or missing data is skipped; other storage errors are returned.
     pub async fn carry_over(
         &self,
         earlier: Reader<'_>,
@@ -153,10 +138,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes the root, by which the backup is there.
-    ///
-    /// # Errors
-    /// The receiver's.
+    /// Writes the root, which commits the backup.
     pub async fn finish(&mut self, root: &BackupManifest) -> Result<(), BackupError> {
         let (name, contents) =
             (format!("{ROOTS}{}", root.name()), encode(&VersionedManifest::First(root.clone())));
@@ -208,7 +190,7 @@ fn unless_lost<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError
     }
 }
 
-/// `/registry/<group>/<resource>` of an object, and the first name of any other key. No chunk has records of two.
+/// Returns `/registry/<group>/<resource>` for an object key, or the first segment of any other key. A chunk never spans two of these.
 fn resource(key: &str) -> &str {
     let slashes = if key.starts_with("/registry/") { 3 } else { 1 };
     key.match_indices('/').nth(slashes).map_or(key, |(at, _)| &key[..at])

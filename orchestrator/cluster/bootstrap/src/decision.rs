@@ -1,30 +1,30 @@
-//! How machines that know nothing but a token become one cluster, decided by each for itself.
+//! Cluster bootstrap protocol (the counterpart of etcd's discovery bootstrap). Machines that share only a token agree on the initial
+//! members, each deciding locally.
 //!
 //! ```text
-//!            chosen by all of them, and this one has the lowest key: Accept
+//!            all members choose the set and this machine has the lowest key: Accept
 //!   Blank ───────────────────────────────────────────────────────────────► Accepted(set)
 //!     │ ◄──────── Release: the set can never be complete ─────────────────────│  │
-//!     │           a proposal from the lowest of its set: Accept ──────────────┘  │ all of the set have accepted
-//!     ▼ a formed cluster is heard: Join                                          ▼ it: Initialise
+//!     │           proposal from the set's lowest key: Accept ─────────────────┘  │ all members have accepted
+//!     ▼ an existing cluster is found: Join                                       ▼ the set: Initialise
 //!   Worker                                                                     Member
 //! ```
 //!
-//! A machine says [`Hello`] to everybody with whom it has a proven session: who it is, how it stands, whom it hears, and
-//! which set it would form. [`decide`] looks at what it heard and says what to do. Elsewhere: the sessions and the proof of
-//! the token, the disk, the store.
+//! A machine sends [`Hello`] to every authenticated peer, with its identity, its membership state, its reachable peers and its candidate
+//! set. [`decide`] turns the received hellos into actions. Sessions, token authentication, the disk and the store are handled elsewhere.
 //!
-//! # Why there are never two
+//! # Split-brain safety
 //!
-//! - A machine holds at most one accepted set, durably, and says so in its hellos only once it is on its disk.
-//! - A store is initialised only when every machine of the set has been heard to have accepted that very set, or one of
-//!   them has been heard to be a member of its cluster, which is the same one step later.
-//! - An acceptance is released only when a machine of its set has been heard to be a member or a worker of another cluster.
-//!   Such a machine never accepts again, and the first of a set to become one cannot have accepted the set before: to let go
-//!   of it, it would have had to hear of an earlier one. So that set was not, and will not be, accepted by all, and nobody
-//!   can have initialised it. What was heard about acceptances therefore stays true however old it is.
+//! - A machine accepts at most one set, and announces it only once it is durable.
+//! - A store is initialised only when every machine in the set has announced accepting exactly that set, or when one of them has announced
+//!   being a member of its cluster, which implies the former.
+//! - An acceptance is released only when a machine in the set has announced being a member or worker of another cluster. Such a machine
+//!   never accepts again. The first machine of a set to reach that state cannot have accepted the set, because releasing it would have
+//!   required an earlier one. So the set is never accepted by all and cannot have been initialised. Announced acceptances therefore remain
+//!   safe to act on, however old they are.
 //!
-//! Two disjoint groups, each as large as expected, that cannot hear each other form two clusters; nobody could tell.
-//! When they hear each other later, both say so.
+//! Two disjoint, partitioned groups that each have the expected size do form two clusters, which is undetectable. Both report the conflict
+//! once the partition heals.
 
 mod hello_order;
 mod report;
@@ -43,12 +43,12 @@ use crate::planted_bugs::{Bug, active};
 pub use hello_order::{HelloSequence, HelloTracker};
 pub use report::{Quorum, conflict, quorum};
 
-/// SHA-256 of a machine's public identity key (SubjectPublicKeyInfo, DER): its name among machines.
+/// Machine identifier: the SHA-256 of its public identity key (SubjectPublicKeyInfo, DER).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// Of a key in DER.
+    /// Hashes a DER-encoded public key.
     #[must_use]
     pub fn of(public_key: &[u8]) -> Self {
         Self(Sha256::digest(public_key).into())
@@ -56,7 +56,7 @@ impl Fingerprint {
 }
 
 impl fmt::Display for Fingerprint {
-    /// Its first bytes: enough to tell machines apart on a console.
+    /// Prints the first bytes, enough to distinguish machines on a console.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().take(4).try_for_each(|byte| write!(formatter, "{byte:02x}"))
     }
@@ -68,7 +68,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// A cluster's name among clusters: random, made with the set of its first members.
+/// Random cluster identifier, generated with the initial member set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
@@ -84,65 +84,60 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// A machine, as it introduces itself.
+/// A machine's self-reported identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineIdentity {
-    /// Its id in the store, should it become a member.
+    /// The Raft member ID to use if the machine becomes a member.
     pub member: u64,
-    /// Its host name.
+    /// Hostname.
     pub name: String,
-    /// Its identity key's public half: SubjectPublicKeyInfo in DER.
+    /// Public identity key (SubjectPublicKeyInfo, DER).
     pub public_key: Vec<u8>,
 }
 
 impl MachineIdentity {
-    /// The name of its key.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.public_key)
     }
 }
 
-/// The first members of a cluster. What a machine accepts is one of these, whole.
+/// The initial members of a cluster. A machine accepts the set as a unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberSet {
-    /// Whose members they would be.
     pub cluster: ClusterId,
-    /// All of them, by their keys.
     pub machines: BTreeMap<Fingerprint, MachineIdentity>,
 }
 
 impl MemberSet {
-    /// A set of these machines.
     #[must_use]
     pub fn new(cluster: ClusterId, machines: impl IntoIterator<Item = MachineIdentity>) -> Self {
         let machines = machines.into_iter().map(|machine| (machine.fingerprint(), machine));
         Self { cluster, machines: machines.collect() }
     }
 
-    /// Who proposes it: the lowest key.
+    /// Returns the machine with the lowest key, which proposes the set.
     #[must_use]
     pub fn proposer(&self) -> Option<Fingerprint> {
         self.machines.keys().next().copied()
     }
 }
 
-/// How a machine stands to clusters.
+/// A machine's cluster membership state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BootstrapState {
-    /// In none yet.
+    /// Not in a cluster yet.
     Blank {
-        /// What it has accepted, durably.
+        /// The durably accepted member set.
         accepted: Option<MemberSet>,
     },
-    /// It keeps the store of a cluster.
+    /// Holds a replica of the cluster's store.
     Member(ClusterId),
-    /// It belongs to a cluster and keeps no store.
+    /// In a cluster, without a store replica.
     Worker(ClusterId),
 }
 
 impl BootstrapState {
-    /// The cluster it belongs to.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         match self {
@@ -156,80 +151,77 @@ impl BootstrapState {
     }
 }
 
-/// What a machine says to the others, again and again.
+/// The status message that a machine periodically sends to its peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Who speaks.
+    /// The sender.
     pub machine: MachineIdentity,
-    /// How many machines its config expects; none if it only joins what others have formed.
+    /// Configured number of initial members, or 0 for a join-only machine.
     pub expect: u32,
-    /// How it stands.
+    /// The sender's membership state.
     pub standing: BootstrapState,
-    /// Whom it hears, by key, with their names.
+    /// Names of the sender's reachable peers, by key.
     pub sees: BTreeMap<Fingerprint, String>,
-    /// The set that it would form, if it may form one.
+    /// The sender's candidate member set, if it may bootstrap a cluster.
     pub choice: Option<BTreeSet<Fingerprint>>,
 }
 
-/// What a machine is told that has got a place in a cluster.
+/// The response to a successful join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResponse {
-    /// Which cluster.
     pub cluster: ClusterId,
-    /// The certificate of the cluster's authority, in PEM.
+    /// The cluster's CA certificate, in PEM.
     pub authority_pem: String,
-    /// The machine's part of the pod addresses, as `10.244.3.0/24`.
+    /// The machine's pod CIDR, such as `10.244.3.0/24`.
     pub pods: String,
-    /// The public keys of voters, to ask for everything else.
+    /// Public keys of the voters, which serve all further requests.
     pub voters: Vec<Vec<u8>>,
 }
 
-/// The last hello of another machine.
+/// The latest hello received from a peer.
 #[derive(Clone, Debug)]
 pub struct ReceivedHello {
-    /// What it said.
     pub hello: Hello,
-    /// When, on this machine's monotonic clock.
+    /// Time of receipt, on the local monotonic clock.
     pub at: Duration,
 }
 
-/// Everything that a decision rests on.
+/// All inputs to a bootstrap decision.
 #[derive(Clone, Copy, Debug)]
 pub struct DecisionInputs<'a> {
     /// This machine.
     pub me: &'a MachineIdentity,
-    /// How many machines are expected.
+    /// Expected number of initial members.
     pub expect: u32,
-    /// Exactly these instead, this machine among them, if an operator said so: see [`narrow`].
+    /// An operator's override of the initial members, including this machine: see [`narrow`].
     pub only: Option<&'a BTreeSet<Fingerprint>>,
-    /// How this machine stands, as its disk has it.
+    /// This machine's persisted membership state.
     pub standing: &'a BootstrapState,
-    /// The last hello of everybody heard since this program started, by the keys that the sessions have proven.
+    /// The latest hello from each peer since the process started, by authenticated key.
     pub heard: &'a BTreeMap<Fingerprint, ReceivedHello>,
     /// The monotonic clock.
     pub now: Duration,
-    /// A machine that has been silent for longer is not seen any more.
+    /// Time without a hello after which a peer counts as unreachable.
     pub patience: Duration,
-    /// The name of the cluster, should this decision make one: random.
+    /// Random cluster ID to use if this decision creates a cluster.
     pub fresh: ClusterId,
 }
 
-/// What a machine is to do.
+/// A bootstrap action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Write this set to the disk as accepted; only then say so.
+    /// Persist this set as accepted, and only then announce it.
     Accept(MemberSet),
-    /// Forget the accepted set, durably: it can never be complete.
+    /// Durably discard the accepted set, which can never be complete.
     Release,
-    /// Ask this machine to accept the accepted set.
+    /// Propose the accepted set to this peer.
     Propose(Fingerprint),
-    /// Make the store, with exactly the accepted set.
+    /// Initialise the store with exactly the accepted set.
     Initialise,
-    /// Ask one of these for a place in the cluster.
+    /// Request to join an existing cluster.
     Join {
-        /// Which.
         cluster: ClusterId,
-        /// Machines that can give one, in the order of their keys.
+        /// Machines that can handle the join, in key order.
         through: Vec<Fingerprint>,
     },
 }
@@ -237,57 +229,50 @@ pub enum Intent {
 /// The outcome of a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// What to do, in order. Doing it again does no harm.
+    /// Idempotent actions to run in order.
     pub intents: Vec<Intent>,
-    /// For the hello: whom this machine hears.
+    /// Reachable peers, for the next hello.
     pub sees: BTreeMap<Fingerprint, String>,
-    /// For the hello: the set that it would form.
+    /// Candidate member set, for the next hello.
     pub choice: Option<BTreeSet<Fingerprint>>,
-    /// One line for the console: who is there, who is missing, what is waited for.
+    /// Console status line: the machines found, the machines missing and what bootstrap is waiting for.
     pub report: String,
 }
 
-/// Why a proposal is not accepted.
+/// The reason for rejecting a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
-    /// This machine is in a cluster.
     #[error("this machine belongs to cluster {0}")]
     Belongs(ClusterId),
-    /// It has accepted another set.
-    #[error("this machine has accepted the first members of cluster {0}")]
+    #[error("this machine has already accepted the initial members of cluster {0}")]
     Accepted(ClusterId),
-    /// It is not in the set.
-    #[error("this machine is not in the set")]
+    #[error("this machine is not in the set of initial members")]
     NotInSet,
-    /// The set has another size than the config says.
-    #[error("this machine expects {expected} machines, the set has {proposed}")]
+    #[error("this machine expects {expected} machines, but the proposed set has {proposed}")]
     Size {
-        /// By this machine's config.
+        /// From this machine's config.
         expected: u32,
-        /// In the set.
         proposed: usize,
     },
-    /// An operator has named others.
-    #[error("this machine was told to form a cluster with other machines")]
+    /// An operator specified a different member set.
+    #[error("an operator specified different initial members on this machine")]
     NotNamed,
-    /// There is a cluster to join.
-    #[error("cluster {0} is formed, and this machine joins it")]
+    #[error("cluster {0} already exists, and this machine is joining it")]
     Formed(ClusterId),
-    /// Only the lowest key of a set proposes it.
-    #[error("a set is proposed by the lowest key in it")]
+    #[error("only the member with the lowest key may propose the initial members")]
     NotLowest,
-    /// It does not hear everybody in the set.
-    #[error("this machine does not see {0}")]
+    /// A member of the set is unreachable.
+    #[error("this machine cannot reach {0}")]
     Unseen(String),
-    /// The set has a machine that only joins, or lacks the voters' token.
-    #[error("{0} may not be among the first of a cluster")]
+    #[error(
+        "machine {0} cannot be an initial voter: it is join-only or does not have the voter token (voterToken)"
+    )]
     NoFounder(String),
-    /// The set says of a machine what the machine does not say of itself.
-    #[error("the set describes {0} wrongly")]
+    #[error("the proposed identity of {0} differs from the one it reports")]
     Described(String),
 }
 
-/// Decides what to do now. Call it on every hello, and as time passes.
+/// Decides the next bootstrap actions. Call it on every hello and periodically.
 #[must_use]
 pub fn decide(situation: &DecisionInputs<'_>) -> Decision {
     let choice = situation.choice();
@@ -300,10 +285,8 @@ pub fn decide(situation: &DecisionInputs<'_>) -> Decision {
     Decision { intents, sees: situation.sees(), choice, report }
 }
 
-/// Decides about another machine's proposal. `Ok`: write it to the disk, then answer yes; if it is there already, just answer.
-///
-/// # Errors
-/// A sentence for the machine that proposed.
+/// Evaluates a peer's proposal. On `Ok`, the caller must persist the set, unless it already has, before replying. An error is sent to the
+/// proposer.
 pub fn consider(
     situation: &DecisionInputs<'_>,
     from: Fingerprint,
@@ -350,12 +333,9 @@ pub fn consider(
     Ok(())
 }
 
-/// Decides about an operator's word that exactly these machines shall form a cluster, fewer than the config expects. `Ok`: they
-/// are [`DecisionInputs::only`] from now on. Nothing is accepted by it, so it is not kept on the disk, and said again it may differ;
-/// the cluster forms by the same rules, once all of them were told.
-///
-/// # Errors
-/// A sentence for the operator.
+/// Validates an operator's request to bootstrap with exactly these machines, fewer than configured. On `Ok` they become
+/// [`DecisionInputs::only`]. This is not an acceptance, so it is not persisted and a later request may differ. Bootstrap follows the usual
+/// rules once all listed machines have received the request.
 pub fn narrow(
     situation: &DecisionInputs<'_>,
     only: &BTreeSet<Fingerprint>,
@@ -379,7 +359,7 @@ pub fn narrow(
 }
 
 impl<'a> DecisionInputs<'a> {
-    /// How many machines form the cluster.
+    /// Number of initial members.
     fn expected(&self) -> usize {
         self.only.map_or(self.expect as usize, BTreeSet::len)
     }
@@ -392,7 +372,7 @@ impl<'a> DecisionInputs<'a> {
         self.heard.get(key).filter(|heard| self.is_fresh(heard))
     }
 
-    /// Those that are heard now.
+    /// Returns the currently reachable peers.
     fn seen(&self) -> impl Iterator<Item = (Fingerprint, &'a Hello)> {
         let fresh = self.heard.iter().filter(|(_, heard)| self.is_fresh(heard));
         fresh.map(|(key, heard)| (*key, &heard.hello))
@@ -402,7 +382,7 @@ impl<'a> DecisionInputs<'a> {
         self.seen().map(|(key, hello)| (key, hello.machine.name.clone())).collect()
     }
 
-    /// The clusters whose machines are heard.
+    /// Groups the reachable peers by cluster.
     fn clusters(&self) -> BTreeMap<ClusterId, Vec<Fingerprint>> {
         let mut clusters: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, hello) in self.seen() {
@@ -413,7 +393,7 @@ impl<'a> DecisionInputs<'a> {
         clusters
     }
 
-    /// Of these, those that keep the store and so can give places; all, if no such is heard.
+    /// Selects the store members, which can handle joins. Returns all peers if none is a member.
     fn hosts(&self, through: Vec<Fingerprint>) -> Vec<Fingerprint> {
         let keeps = |key: &Fingerprint| {
             let heard = self.heard.get(key);
@@ -423,13 +403,13 @@ impl<'a> DecisionInputs<'a> {
         if hosts.is_empty() { through } else { hosts }
     }
 
-    /// Those that are seen and may be among the first of a cluster.
+    /// Returns the reachable peers that are eligible as initial members.
     fn founders(&self) -> impl Iterator<Item = (Fingerprint, &Hello)> {
         self.seen().filter(|(_, hello)| hello.expect > 0)
     }
 
-    /// The lowest free keys, this machine's among them, if it may form a cluster now: it is free, hears of no cluster and
-    /// of none that is being made with it, and there are enough. Machines of one name cannot be in one cluster.
+    /// Returns the candidate set: the uncommitted machines with the lowest keys, which must include this one. Requires that this machine is
+    /// uncommitted, sees no cluster or accepted set containing it, and sees enough machines with distinct names.
     fn choice(&self) -> Option<BTreeSet<Fingerprint>> {
         let me = self.me.fingerprint();
         let formed = self.seen().any(|(_, hello)| hello.standing.cluster().is_some());
@@ -454,7 +434,7 @@ impl<'a> DecisionInputs<'a> {
     fn free(&self, choice: Option<&BTreeSet<Fingerprint>>) -> Vec<Intent> {
         let mut clusters = self.clusters().into_iter();
         if let Some((cluster, through)) = clusters.next() {
-            // Which of two would be a guess; the report says that there are two.
+            // With two clusters, join neither. The status line reports the conflict.
             let one = clusters.next().is_none();
             let through = self.hosts(through);
             return one.then_some(Intent::Join { cluster, through }).into_iter().collect();

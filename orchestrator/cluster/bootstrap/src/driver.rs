@@ -1,4 +1,4 @@
-//! Decides, does, and says.
+//! Cluster bootstrap driver: runs the decision logic, executes its actions and publishes hellos.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -16,45 +16,44 @@ use crate::decision::{
 };
 use crate::{BootstrapPeers, FormError, HelloSource, Hellos, Host, StateFiles};
 
-/// What a former is made with.
+/// Configuration of the bootstrap driver.
 pub struct FormationConfig {
     /// This machine.
     pub me: MachineIdentity,
-    /// How many machines form the cluster.
+    /// Number of initial members.
     pub expect: u32,
-    /// Whoever was silent for longer is missing.
+    /// Time without a hello after which a peer counts as unreachable.
     pub patience: Duration,
-    /// Between two looks.
+    /// Interval between reconcile passes.
     pub interval: Duration,
-    /// Where its standing is kept.
+    /// Storage for the membership state.
     pub files: StateFiles,
-    /// How it stands, as `files` have it.
+    /// The membership state read from `files`.
     pub standing: BootstrapState,
-    /// See [`Host`].
     pub ground: Arc<dyn Host>,
 }
 
-/// One machine on its way into a cluster, and in it. It answers proposals of others and makes its own.
+/// One machine's bootstrap and membership driver. It makes proposals and responds to those of peers.
 pub struct Bootstrapper {
     founding: FormationConfig,
     state: Mutex<State>,
     ears: OnceLock<Arc<dyn HelloSource>>,
 }
 
-/// What it decides on, besides what it hears.
+/// Local inputs to bootstrap decisions.
 struct State {
-    /// As the disk has it.
+    /// Matches the state on disk.
     standing: BootstrapState,
-    /// Those that an operator has named; forgotten when the program ends.
+    /// An operator's override of the initial members. Not persisted.
     only: Option<BTreeSet<Fingerprint>>,
 }
 
-/// What one look came to.
+/// The result of one reconcile pass.
 #[derive(Debug)]
 pub struct ReconcileResult {
-    /// What is to be said.
+    /// The hello to publish.
     pub hello: Hello,
-    /// Two clusters with one token, if they are heard.
+    /// A warning if another cluster with the same token is reachable.
     pub conflict: Option<String>,
     report: String,
     proposals: Option<(MemberSet, Vec<Fingerprint>)>,
@@ -62,7 +61,6 @@ pub struct ReconcileResult {
 }
 
 impl Bootstrapper {
-    /// A machine that has heard nobody yet.
     #[must_use]
     pub fn new(founding: FormationConfig) -> Self {
         let standing = founding.standing.clone();
@@ -70,13 +68,12 @@ impl Bootstrapper {
         Self { founding, state, ears: OnceLock::new() }
     }
 
-    /// What it was made with.
     #[must_use]
     pub fn founding(&self) -> &FormationConfig {
         &self.founding
     }
 
-    /// What this machine says before it has heard anybody.
+    /// Returns the hello to publish before any peer is known.
     #[must_use]
     pub fn first_hello(&self) -> Hello {
         let standing = self.founding.standing.clone();
@@ -84,23 +81,20 @@ impl Bootstrapper {
         self.hello(&state, BTreeMap::new(), None)
     }
 
-    /// What is listened to, from the first call on.
+    /// Sets the source of peer hellos. Only the first call has an effect.
     pub fn listen(&self, ears: Arc<dyn HelloSource>) {
-        // Later calls bring the same.
+        // Later calls pass the same source.
         let _ = self.ears.set(ears);
     }
 
-    /// The hellos so far.
+    /// Returns the hellos received so far.
     #[must_use]
     pub fn heard(&self) -> Hellos {
         self.ears.get().map(|ears| ears.heard()).unwrap_or_default()
     }
 
-    /// Forms the cluster with others or joins theirs, if this machine is in none; returns how it stands then: as a member or a
-    /// worker.
-    ///
-    /// # Errors
-    /// The program is to start anew.
+    /// Bootstraps or joins a cluster unless this machine is already in one. Returns the resulting state: member or worker. After an error
+    /// the process must restart.
     pub async fn form(&self, company: &dyn BootstrapPeers) -> Result<BootstrapState, FormError> {
         let mut proposing = FuturesUnordered::new();
         let mut asked = BTreeSet::new();
@@ -131,7 +125,7 @@ impl Bootstrapper {
             let mut pause = self.founding.ground.sleep(self.founding.interval).fuse();
             loop {
                 select_biased! {
-                    // Not a reason to ask again at once: hellos tell what came of it.
+                    // Do not propose again immediately: the next hellos carry the outcome.
                     to = proposing.select_next_some() => {
                         asked.remove(&to);
                     }
@@ -150,12 +144,12 @@ impl Bootstrapper {
     ) -> Fingerprint {
         let limit = self.founding.ground.sleep(self.founding.patience);
         if let Either::Left((Err(reason), _)) = select(company.propose(to, set), limit).await {
-            tracing::info!(%to, reason, "a proposal was not accepted");
+            tracing::info!(%to, reason, "bootstrap proposal was not accepted");
         }
         to
     }
 
-    /// Says hello as what this machine has become; never returns.
+    /// Keeps publishing this machine's membership state in hellos.
     pub async fn greet(&self, company: &dyn BootstrapPeers) -> ! {
         loop {
             let news = self.news();
@@ -170,7 +164,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Done at the first hello after this call.
+    /// Resolves at the next hello after this call.
     pub fn news(&self) -> BoxFuture<'static, ()> {
         match self.ears.get() {
             Some(ears) => ears.news(),
@@ -178,17 +172,14 @@ impl Bootstrapper {
         }
     }
 
-    /// Waits for news, and not longer than between two looks.
+    /// Waits for a change, for at most one reconcile interval.
     pub async fn pause(&self, news: BoxFuture<'static, ()>) {
         let pause = self.founding.ground.sleep(self.founding.interval);
         pin_mut!(news, pause);
         select(news, pause).await;
     }
 
-    /// Decides, and does at once what concerns this machine alone.
-    ///
-    /// # Errors
-    /// The disk or the store did not do it.
+    /// Runs one reconcile pass and executes its local actions. Fails on disk or store errors.
     pub async fn look(&self) -> Result<ReconcileResult, FormError> {
         let mut state = self.state.lock().await;
         loop {
@@ -249,7 +240,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Asks one machine of the cluster after the other for a place. The inner error is the last one's reason.
+    /// Sends a join request to each machine in turn. The inner error is the last rejection.
     async fn join(
         &self,
         company: &dyn BootstrapPeers,
@@ -274,10 +265,7 @@ impl Bootstrapper {
         Ok(Err(last))
     }
 
-    /// Another machine's proposal. `Ok`: it is accepted, durably.
-    ///
-    /// # Errors
-    /// A sentence for the machine that proposed.
+    /// Handles a peer's proposal. `Ok` means that it was durably accepted. An error is sent to the proposer.
     pub async fn consider(&self, from: Fingerprint, set: MemberSet) -> Result<(), String> {
         let mut state = self.state.lock().await;
         let heard = self.heard();
@@ -287,26 +275,26 @@ impl Bootstrapper {
             return Ok(());
         }
         self.founding.files.accept(&set).await.map_err(|error| chain(&error))?;
-        tracing::info!(cluster = %set.cluster, %from, "accepted a cluster");
+        tracing::info!(cluster = %set.cluster, %from, "accepted a cluster bootstrap proposal");
         state.standing = BootstrapState::Blank { accepted: Some(set) };
         Ok(())
     }
 
-    /// An operator's word that exactly these machines shall form a cluster. It is forgotten when the program ends.
-    ///
-    /// # Errors
-    /// A sentence for the operator.
+    /// Applies an operator's override of the initial members until the process exits. An error is shown to the operator.
     pub async fn narrow(&self, only: BTreeSet<Fingerprint>) -> Result<(), String> {
         let mut state = self.state.lock().await;
         let heard = self.heard();
         let situation = self.situation(&state, &heard).map_err(|error| chain(&error))?;
         decision::narrow(&situation, &only).map_err(|refusal| refusal.to_string())?;
-        tracing::info!(machines = only.len(), "told to form a cluster with fewer machines");
+        tracing::info!(
+            machines = only.len(),
+            "operator requested cluster bootstrap with fewer machines"
+        );
         state.only = Some(only);
         Ok(())
     }
 
-    /// Makes the store with exactly the accepted set.
+    /// Initialises the store with exactly the accepted set.
     async fn initialise(
         &self,
         standing: &BootstrapState,
@@ -334,16 +322,13 @@ impl Bootstrapper {
     }
 }
 
-/// How many machines form the cluster.
+/// Number of initial members.
 fn expected(state: &State, expect: u32) -> u32 {
     state.only.as_ref().map_or(expect, |only| u32::try_from(only.len()).unwrap_or(u32::MAX))
 }
 
-/// Makes a cluster of this machine alone, or finishes making it. The machine has no name yet, and needs none: nobody is told
-/// of the set.
-///
-/// # Errors
-/// The program is to start anew.
+/// Bootstraps a single-machine cluster, or resumes doing so. The machine needs no name yet, because the set is never announced. After an
+/// error the process must restart.
 pub async fn alone(
     ground: &dyn Host,
     files: &StateFiles,
@@ -361,7 +346,7 @@ pub async fn alone(
     initialise(ground, files, &set).await
 }
 
-/// The members of the store that a set makes.
+/// Converts a member set to store members.
 #[must_use]
 pub fn members(set: &MemberSet) -> Vec<Member> {
     let member = |machine: &MachineIdentity| Member {
@@ -371,7 +356,7 @@ pub fn members(set: &MemberSet) -> Vec<Member> {
     set.machines.values().map(member).collect()
 }
 
-/// Makes the store of a cluster with exactly these members, and keeps that it was.
+/// Initialises the store with exactly these members and persists the cluster ID.
 async fn initialise(
     ground: &dyn Host,
     files: &StateFiles,

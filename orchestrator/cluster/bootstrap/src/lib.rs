@@ -1,4 +1,4 @@
-//! How machines become a cluster, and how one more becomes part of it: [`decision`] decides, [`Bootstrapper`] does it.
+//! Cluster bootstrap and join (the counterpart of kubeadm init and join). [`decision`] decides and [`Bootstrapper`] executes.
 //!
 //! ```text
 //!   Greetings ── hellos ──► Formation ── hello, proposals, join ──► OtherMachines
@@ -6,15 +6,15 @@
 //!        StandingFiles ◄┘  └── proposals of others
 //! ```
 //!
-//! Job: one [`Bootstrapper`] per machine, by which what it decides on, what is on its disk and what it says are the same. The node and
-//! the simulator run the same code; what they differ in (time, sessions, the store's runtime) is [`Host`], [`HelloSource`] and
-//! [`BootstrapPeers`]. No runtime, no clock, no randomness. A machine's name and pod addresses in the cluster are the API's to give.
+//! Each machine has one [`Bootstrapper`], which keeps its decision inputs, its disk and its announcements consistent. The node and the
+//! simulator run the same code and inject time, sessions and the store through [`Host`], [`HelloSource`] and [`BootstrapPeers`]. The crate
+//! has no runtime, clock or randomness of its own. The API assigns a machine's name and pod CIDR.
 //!
 //! # Invariants
 //!
-//! - What is accepted is durable before it is said or answered: [`StateFiles`].
-//! - A standing changes under one lock, which is held from the decision until the disk has it. So a future of this crate is
-//!   run to its end or dies with its program: one that is dropped half-way leaves a disk that its program does not know.
+//! - An acceptance is durable before it is announced or acknowledged: [`StateFiles`].
+//! - The membership state changes under one lock, held from the decision until the write is durable. The crate's futures are therefore not
+//!   cancellation-safe: dropping one leaves the disk out of step with the process.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -39,87 +39,75 @@ pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, alone, members}
 pub use membership::{ListedMember, LogPosition, MemberList, MembershipAction, MembershipState};
 pub use state_files::StateFiles;
 
-/// Hellos by the keys of their machines.
+/// The latest hello from each peer, by key.
 pub type Hellos = BTreeMap<Fingerprint, ReceivedHello>;
 
-/// The machine: its clock, its randomness, its store.
+/// Injected dependencies: clock, randomness and store.
 pub trait Host: Send + Sync {
     /// The monotonic clock.
     fn now(&self) -> Duration;
 
-    /// Done after so much of it.
+    /// Sleeps on the monotonic clock.
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
 
-    /// A random name for a cluster that may be made.
-    ///
-    /// # Errors
-    /// There is no randomness.
+    /// Generates a random cluster ID.
     fn fresh(&self) -> io::Result<ClusterId>;
 
-    /// Makes the store, with exactly the [`members`] of this set.
+    /// Initialises the store with exactly the [`members`] of this set.
     fn initialise<'a>(&'a self, set: &'a MemberSet) -> BoxFuture<'a, Result<(), StoreError>>;
 }
 
-/// What a machine hears.
+/// A source of hellos from peers.
 pub trait HelloSource: Send + Sync {
-    /// The last hello of each machine to which there was a session.
+    /// Returns the latest hello from each peer that has had a session.
     fn heard(&self) -> Hellos;
 
-    /// Done at the first news after this call.
+    /// Resolves at the next change after this call.
     fn news(&self) -> BoxFuture<'static, ()>;
 }
 
-/// The other machines.
+/// Outbound communication with peers.
 pub trait BootstrapPeers: Send + Sync {
-    /// Says this from now on.
+    /// Sets the hello to publish.
     fn say(&self, hello: Hello);
 
     /// Asks a machine to accept a set.
     fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Asks a machine for a place in its cluster.
+    /// Sends a join request to a machine.
     fn join(
         &self,
         to: Fingerprint,
         me: MachineIdentity,
     ) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
-    /// What went wrong last with another machine, if it still does.
+    /// Returns the latest peer error, if it persists.
     fn complaint(&self) -> Option<String>;
 
-    /// For the console: one line on what is not well; none when all is.
+    /// Sets the problem shown on the console, or clears it.
     fn tell(&self, line: Option<String>);
 }
 
-/// Why a machine cannot go on forming. A new start of the program reads the disk again.
+/// A fatal bootstrap error. Restarting the process reloads the state from disk.
 #[derive(Debug, thiserror::Error)]
 pub enum FormError {
     /// The disk failed.
-    #[error("{what} the file {file}")]
+    #[error("cannot {what} the file {file}")]
     Disk {
-        /// What was being done.
+        /// The failed operation.
         what: &'static str,
-        /// To which file.
         file: &'static str,
-        /// What the disk said.
         #[source]
         source: io::Error,
     },
-    /// A file does not hold what was written.
-    #[error("the file {file}: {reason}")]
-    Unreadable {
-        /// Which.
-        file: &'static str,
-        /// In what way.
-        reason: String,
-    },
+    /// A file is corrupt.
+    #[error("cannot parse the file {file}: {reason}")]
+    Unreadable { file: &'static str, reason: String },
     /// The files contradict each other.
     #[error("{0}")]
     Contradiction(String),
-    /// The store was not made.
-    #[error("form the cluster")]
+    #[error("cannot initialise the cluster store")]
     Store(#[from] StoreError),
-    /// No name for a cluster.
-    #[error("get a random number")]
+    #[error("cannot generate a random cluster ID")]
     Random(#[source] io::Error),
 }

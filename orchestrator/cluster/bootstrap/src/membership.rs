@@ -1,28 +1,28 @@
-//! Whether a machine belongs to the store: what voters tell, and what follows from it.
+//! A machine's Raft membership, derived from the member lists that voters send.
 //!
 //! ```text
-//!            is on the list: Take                     has all of the log
-//!   Worker ───────────────────────► Worker, learning ────────────────────► Member
+//!            listed: Take                             caught up with the log
+//!   Worker ───────────────────────► Worker (learner) ────────────────────► Member
 //!     ▲ ▲                              │                                     │
-//!     │ └────────── Leave ─────────────┘         is on the list no more: Leave │
+//!     │ └────────── Leave ─────────────┘             no longer listed: Leave │
 //!     └──────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A list is as of one entry of the store's log. A machine keeps the last that it has acted on, and no older one counts: a voter that
-//! was cut off for long would let it vote once more in a cluster that has gone on without both.
+//! Each list is tied to a Raft log position. A machine persists the last list it acted on and ignores older ones. Otherwise a
+//! long-partitioned voter could make it vote again after the cluster has removed both.
 
 use std::collections::BTreeMap;
 
 use podium_store::{Membership, Position};
 use serde::{Deserialize, Serialize};
 
-/// A place in the store's log, which orders lists. A store that was founded anew by a survivor goes on in a later term, so whatever it says
-/// counts more than all that the lost have ever said.
+/// A Raft log position, used to order member lists. After quorum recovery the store continues in a later term, so its lists supersede all
+/// those of the lost voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition {
     /// The term of the entry.
     pub term: u64,
-    /// How many entries are in front of it.
+    /// The log index of the entry.
     pub index: u64,
 }
 
@@ -32,46 +32,46 @@ impl From<Position> for LogPosition {
     }
 }
 
-/// Who belongs to the store, as of one entry of its log.
+/// The Raft membership as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
-    /// Where the entry stands.
+    /// The entry's log position.
     pub at: LogPosition,
-    /// All who get the log, by their ids.
+    /// All voters and learners, by member ID.
     pub members: BTreeMap<u64, ListedMember>,
 }
 
 /// A member of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedMember {
-    /// Its public identity key (SubjectPublicKeyInfo in DER).
+    /// Public identity key (SubjectPublicKeyInfo, DER).
     pub key: Vec<u8>,
-    /// Whether it votes.
+    /// False for a learner.
     pub votes: bool,
 }
 
-/// How a machine stands to the store.
+/// A machine's own Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipState {
-    /// Its id there, if it belongs to it.
+    /// The machine's member ID, if it is a member.
     pub member: Option<u64>,
-    /// The list that says so.
+    /// The member list that established this state.
     pub list: MemberList,
 }
 
-/// What a machine has to do about a list.
+/// The action required by a new member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipAction {
-    /// Nothing.
+    /// No change.
     Stay,
-    /// Take the log, with a blank disk and this id.
+    /// Replicate the log into an empty store under this member ID.
     Take(MembershipState),
-    /// Go on without a replica.
+    /// Continue without a replica.
     Leave(MembershipState),
 }
 
 impl MemberList {
-    /// Of the members that the entry at this place has made.
+    /// Builds the list from the membership set by the log entry at this position.
     #[must_use]
     pub fn new(at: LogPosition, membership: &Membership) -> Self {
         let member = |(id, member): (&podium_store::MemberId, &podium_store::Member)| {
@@ -81,7 +81,7 @@ impl MemberList {
         Self { at, members: membership.members.iter().map(member).collect() }
     }
 
-    /// The keys of all who vote.
+    /// Returns the voters' public keys.
     #[must_use]
     pub fn voters(&self) -> Vec<Vec<u8>> {
         let voters = self.members.values().filter(|member| member.votes);
@@ -94,7 +94,7 @@ impl MemberList {
 }
 
 impl MembershipState {
-    /// Decides what the machine with this key, which stands so, does about what it was told.
+    /// Decides how the machine with this key reacts to a received member list.
     #[must_use]
     pub fn turn(&self, key: &[u8], told: &MemberList) -> MembershipAction {
         if told.at <= self.list.at {
@@ -108,8 +108,8 @@ impl MembershipState {
         }
     }
 
-    /// Who may speak to the store of a machine that takes this seat, by what it was told last and by its log. The log tells its way
-    /// through all who ever were members, and whoever sends it may be none of those that it has come to.
+    /// Returns the members allowed to contact a joining learner's store: the newest of the known lists. The log alone is not enough,
+    /// because it replays old memberships that may not include the current leader.
     #[must_use]
     pub fn speakers<'a>(&'a self, told: &'a MemberList, logged: &'a MemberList) -> &'a MemberList {
         [told, logged]
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_follows_the_newest_list_and_no_older_one() {
+    fn machine_follows_newest_member_list_and_ignores_older() {
         let outside = MembershipState { member: None, list: list(5, &[(1, 1)]) };
         assert_eq!(outside.turn(&[4], &list(6, &[(1, 1), (2, 2)])), MembershipAction::Stay);
         let told = list(7, &[(1, 1), (9, 4)]);
@@ -144,12 +144,12 @@ mod tests {
         let MembershipAction::Leave(left) = inside.turn(&[4], &list(9, &[(1, 1)])) else {
             panic!("it is not")
         };
-        // Somebody has missed that.
+        // A stale voter has missed the removal.
         assert_eq!(left.turn(&[4], &list(8, &[(1, 1), (9, 4)])), MembershipAction::Stay);
     }
 
     #[test]
-    fn who_takes_a_seat_hears_the_leader_while_its_log_tells_of_members_long_gone() {
+    fn learner_accepts_leader_while_replaying_old_memberships() {
         let seat = MembershipState { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
         let (nothing, long_ago) = (MemberList::default(), list(1, &[(1, 1), (2, 2)]));
         assert_eq!(seat.speakers(&nothing, &long_ago), &seat.list);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_a_store_that_was_founded_anew_counts_more_than_longer_logs() {
+    fn member_list_after_recovery_supersedes_longer_logs() {
         let seat = MembershipState { member: Some(3), list: list(500, &[(1, 1), (2, 2), (3, 3)]) };
         let told =
             MemberList { at: LogPosition { term: 1 << 32, index: 400 }, ..list(0, &[(1, 1)]) };
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_that_was_taken_in_again_has_another_id() {
+    fn readded_machine_gets_new_member_id() {
         let seat = MembershipState { member: Some(3), list: list(5, &[(3, 4)]) };
         let told = list(9, &[(8, 4)]);
         assert_eq!(

@@ -1,10 +1,10 @@
-//! Known-bad behaviours of forming; see [`podium_types::switched_bugs`].
+//! Injected bugs for mutation tests of cluster bootstrap; see [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
-    /// A machine lets go of the set that it has accepted when it does not see somebody of it.
+    /// A machine releases its accepted set when a member of the set is unreachable.
     ReleaseUnseen,
-    /// What a machine has accepted is not synced before it says so.
+    /// A machine announces its accepted set without syncing it to disk.
     AcceptUnsynced,
-    /// A machine proposes a set that the others of it do not choose.
+    /// A machine proposes a set that its other members have not chosen.
     ProposeUnchosen,
 }

@@ -1,9 +1,7 @@
-//! How this machine stands to clusters, on its disk: the set of first members that it has accepted, and the cluster that it is
-//! a member or a worker of. See [`crate::decision`] for what the first must never do. A machine that has joined a cluster, or has given
-//! its vote away, is a worker until it has taken a seat in the store, see [`crate::MembershipState`].
+//! Persistent membership state: the accepted initial member set and the machine's cluster. See [`crate::decision`] for the safety rules of
+//! the accepted set. A machine that has joined or was demoted is a worker until it becomes a Raft member; see [`crate::MembershipState`].
 //!
-//! Each is a small file, and survives a power cut whole or not at all: written under another name, synced, renamed, and the
-//! folder synced.
+//! Each item is a small file that is replaced atomically: write a temporary file, fsync it, rename it and fsync the directory.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +12,7 @@ use podium_store::{Disk, Member};
 use crate::planted_bugs::{self, Bug};
 use crate::{BootstrapState, ClusterId, FormError, JoinResponse, MemberSet, MembershipState};
 
-/// Bytes in front of an accepted set: the version of what follows.
+/// Format version, stored as the first byte of the accepted set.
 const VERSION: u8 = 1;
 
 const ACCEPTED: &str = "accepted";
@@ -22,29 +20,26 @@ const CLUSTER: &str = "cluster";
 const JOINED: &str = "joined";
 const SEAT: &str = "seat";
 
-/// More than any of the files holds.
+/// Read limit, larger than any valid file.
 const MOST_BYTES: u64 = 1024 * 1024;
 
-/// The files, in the folder of the identity.
+/// The membership files in the identity directory.
 #[derive(Clone, Debug)]
 pub struct StateFiles {
     disk: Arc<dyn Disk>,
 }
 
 impl StateFiles {
-    /// The files in this folder.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk }
     }
 
-    /// Reads them. `has_store`: the store has been initialised.
-    ///
-    /// # Errors
-    /// They cannot be read, or contradict each other or the store.
+    /// Reads the membership state. `has_store` means that the store is initialised. Fails if the files are unreadable or inconsistent with
+    /// each other or the store.
     pub async fn read(&self, has_store: bool) -> Result<BootstrapState, FormError> {
         if let Some(joined) = self.read_joined().await? {
-            // Until it has the first of the log it works without.
+            // The machine remains a worker until it has received the start of the log.
             let is_member = has_store && self.read_seat().await?.member.is_some();
             return Ok(match is_member {
                 true => BootstrapState::Member(joined.cluster),
@@ -55,91 +50,68 @@ impl StateFiles {
         match (has_store, cluster, accepted) {
             (true, Some(cluster), _) => Ok(BootstrapState::Member(cluster)),
             (true, None, Some(set)) => {
-                // The power was cut between the two.
+                // Power was lost between initialising the store and writing the cluster ID.
                 self.join(set.cluster).await?;
                 Ok(BootstrapState::Member(set.cluster))
             }
             (true, None, None) => Err(FormError::Contradiction(format!(
-                "STATE has a store and no cluster that it is of (no file {CLUSTER})"
+                "STATE has a store but no cluster ID (no file {CLUSTER})"
             ))),
             (false, Some(cluster), _) => Err(FormError::Contradiction(format!(
-                "STATE has lost the store of cluster {cluster}; remove this machine from the cluster and make the disk blank"
+                "STATE has lost the store of cluster {cluster}; remove this machine from the cluster and wipe the disk"
             ))),
             (false, None, accepted) => Ok(BootstrapState::Blank { accepted }),
         }
     }
 
-    /// Keeps a set. When it returns, the set is on the disk.
-    ///
-    /// # Errors
-    /// It may be on the disk or not.
+    /// Durably stores the accepted set. After an error it may or may not be on disk.
     pub async fn accept(&self, set: &MemberSet) -> Result<(), FormError> {
         let bytes = postcard::to_extend(set, vec![VERSION])
             .map_err(|error| unreadable(ACCEPTED, error.to_string()))?;
         self.replace(ACCEPTED, bytes).await
     }
 
-    /// Forgets the accepted set. When it returns, it is gone from the disk.
-    ///
-    /// # Errors
-    /// It may be gone or not.
+    /// Durably removes the accepted set. After an error it may or may not remain.
     pub async fn release(&self) -> Result<(), FormError> {
         let failed = |source| FormError::Disk { what: "remove", file: ACCEPTED, source };
         self.disk.remove(ACCEPTED).await.map_err(failed)?;
         self.disk.sync_names().await.map_err(failed)
     }
 
-    /// Keeps that the store is of this cluster.
-    ///
-    /// # Errors
-    /// It may be on the disk or not.
+    /// Persists the store's cluster ID. After an error it may or may not be on disk.
     pub async fn join(&self, cluster: ClusterId) -> Result<(), FormError> {
         self.replace(CLUSTER, format!("{:032x}\n", cluster.0).into_bytes()).await
     }
 
-    /// Keeps a worker's place.
-    ///
-    /// # Errors
-    /// It may be on the disk or not.
+    /// Persists a worker's join response. After an error it may or may not be on disk.
     pub async fn keep_joined(&self, joined: &JoinResponse) -> Result<(), FormError> {
         let bytes = serde_json::to_vec_pretty(joined)
             .map_err(|error| unreadable(JOINED, error.to_string()))?;
         self.replace(JOINED, bytes).await
     }
 
-    /// A worker's place.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Reads a worker's join response.
     pub async fn read_joined(&self) -> Result<Option<JoinResponse>, FormError> {
         let bytes = self.contents(JOINED).await?;
         let parse = |bytes: Bytes| serde_json::from_slice(&bytes);
         bytes.map(parse).transpose().map_err(|error| unreadable(JOINED, error.to_string()))
     }
 
-    /// How this machine stands to the store, as far as it was told.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Reads this machine's last known Raft membership.
     pub async fn read_seat(&self) -> Result<MembershipState, FormError> {
         let Some(bytes) = self.contents(SEAT).await? else { return Ok(MembershipState::default()) };
         serde_json::from_slice(&bytes).map_err(|error| unreadable(SEAT, error.to_string()))
     }
 
-    /// Keeps how it stands to the store. One that leaves it does so by [`StateFiles::leave`].
-    ///
-    /// # Errors
-    /// It may be on the disk or not.
+    /// Persists the Raft membership; to leave, use [`StateFiles::leave`]. After an error it may or may not be on disk.
     pub async fn keep_seat(&self, seat: &MembershipState) -> Result<(), FormError> {
         let bytes =
             serde_json::to_vec_pretty(seat).map_err(|error| unreadable(SEAT, error.to_string()))?;
         self.replace(SEAT, bytes).await
     }
 
-    /// Makes a member a worker. Wherever the power is cut, it is one of both, and knows the list by which it left if it is a worker.
-    ///
-    /// # Errors
-    /// It may be on the disk or not.
+    /// Demotes a member to a worker. After a power loss or error at any point, the machine is either still a member, or a worker that has
+    /// the member list which removed it.
     pub async fn leave(
         &self,
         joined: &JoinResponse,
@@ -153,10 +125,7 @@ impl StateFiles {
         self.keep_joined(joined).await
     }
 
-    /// The first members of the cluster that this machine has formed with others, or is about to.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Returns the initial members of the cluster that this machine has bootstrapped or is bootstrapping.
     pub async fn first_members(&self) -> Result<Vec<Member>, FormError> {
         Ok(self.read_accepted().await?.as_ref().map(crate::members).unwrap_or_default())
     }
@@ -170,7 +139,7 @@ impl StateFiles {
             Some((version, _)) => {
                 Err(unreadable(ACCEPTED, format!("version {version} is not known")))
             }
-            None => Err(unreadable(ACCEPTED, "it is empty".to_owned())),
+            None => Err(unreadable(ACCEPTED, "the file is empty".to_owned())),
         }
     }
 

@@ -1,8 +1,8 @@
-//! A worker's addresses are proven: a voter calls each, and notes those at which the worker's key answers.
+//! Worker address verification. A voter connects to each reported address and records those at which the worker's key responds.
 //!
-//! Pods' packets to a node's address are not masqueraded, and what comes from it through the tunnel is let in. So only what is noted counts
-//! for that (`Machine::has_proven`). The address that a machine joins from is noted when it joins. Every voter calls, as each may reach
-//! others; nothing is called or written while all is proven.
+//! Pod traffic to a node address is not masqueraded, and tunnel traffic from it is accepted, so only verified addresses are treated that
+//! way (`Machine::has_proven`). The join source address is recorded at join time. Every voter probes, because reachability may differ
+//! between voters. Nothing is probed or written while all addresses are verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,32 +22,32 @@ use podium_uplink::informer::{self, Informer};
 use podium_uplink::machine_directory;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Until an address that has not answered is called again; doubled each time. And between rounds, whatever workers write.
+/// Initial retry backoff for an address, doubled each time. Also the minimum interval between rounds, however often workers write.
 const WAIT_LEAST: Duration = Duration::from_millis(500);
-/// One behind NAT never answers.
+/// Maximum backoff. An address behind NAT never responds.
 const WAIT_MOST: Duration = Duration::from_secs(300);
-/// Machines that are called at a time.
+/// Maximum number of machines probed concurrently.
 const MACHINES_MAX: usize = 16;
-/// Addresses of one that are called: a voter is nobody's scanner.
+/// Maximum number of addresses probed per machine, so that a voter cannot be abused as a scanner.
 const ADDRESSES_MAX: usize = 8;
 
-/// What a machine says, and has not proven.
+/// A machine's reported but unverified addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClaimedAddresses {
     key: Vec<u8>,
     addresses: Vec<IpAddr>,
-    /// Who was off is called as soon as it is back.
+    /// Boot ID, so that a rebooted machine is probed immediately.
     boot: Option<String>,
 }
 
-/// A claim, and when it is looked at next.
+/// Unverified addresses and the time of their next probe.
 struct PendingCheck {
     claim: ClaimedAddresses,
     due: Instant,
     wait: Duration,
 }
 
-/// Goes on for as long as the node runs.
+/// Runs address verification for the lifetime of the node.
 pub fn prove(
     state: Arc<dyn StoreHandle>,
     client: SharedClient,
@@ -81,7 +81,7 @@ pub fn prove(
     })
 }
 
-/// Calls those that have been due the longest.
+/// Probes the most overdue machines.
 async fn round(
     open: &mut BTreeMap<informer::Id, PendingCheck>,
     client: &SharedClient,
@@ -97,7 +97,7 @@ async fn round(
             });
         let met = join_all(calls).await.into_iter().flatten().collect();
         if let Err(refusal) = note(client, name, &it.claim.key, &met).await {
-            tracing::debug!(machine = %name, %refusal, "what is proven is not noted yet");
+            tracing::debug!(machine = %name, %refusal, "cannot record verified addresses yet");
         }
         (it.due, it.wait) =
             (Instant::now().saturating_add(it.wait), WAIT_MOST.min(it.wait.saturating_mul(2)));
@@ -130,7 +130,8 @@ fn claim(machine: &Machine) -> Option<ClaimedAddresses> {
     is_open.then_some(ClaimedAddresses { key, addresses, boot })
 }
 
-/// What is to be noted of a machine that was met at these addresses, if anything. What it has given up is proven no more.
+/// Returns the new annotation value after these addresses responded, if an update is needed. Addresses that are no longer reported are
+/// dropped.
 fn proven(machine: &Machine, met: &BTreeSet<IpAddr>) -> Option<String> {
     let before = machine.proven_addresses();
     if before.as_ref().is_some_and(|before| met.is_subset(before)) {
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_at_which_a_worker_was_met_are_noted() {
+    fn only_addresses_where_worker_responds_are_recorded() {
         let (own, foreign) = (IpAddr::from([10, 0, 0, 4]), IpAddr::from([192, 0, 2, 9]));
         let (older, nowhere) = (worker(&json!({})), BTreeSet::new());
         assert_eq!(claim(&older).expect("nothing is proven").addresses, [own, foreign]);

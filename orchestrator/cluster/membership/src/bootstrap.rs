@@ -1,7 +1,7 @@
-//! The surroundings of `podium_bootstrap` on a node, and what a member does beside it.
+//! Node integration of `podium_bootstrap`, and a member's related background work.
 //!
-//! [`NodeBootstrap`] answers the other machines. After the store is made it pins the members' keys for the transport, and tells who is
-//! missing when there is no leader: the console, and the API's clients ([`LeaderMonitor`]).
+//! [`NodeBootstrap`] serves peer requests. Once the store is initialised, it pins the members' keys for the transport. When there is no
+//! leader, it reports the missing voters to the console and to API clients ([`LeaderMonitor`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,25 +23,25 @@ use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
 
-/// How long a read tries although nobody was heard to lead: an election that has just ended is not known here yet.
+/// How long a read keeps trying without a known leader, because an election may just have finished.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// What other nodes may ask of this one, besides the store; see `podium_peer::Services`.
+/// Node-to-node services other than the store; see `podium_peer::Services`.
 pub trait NodeSessions: Send + Sync {
-    /// Whether this key is that of a node of the cluster.
+    /// Whether this key belongs to a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
 
-    /// Serves a session of such a node; returns when it is over.
+    /// Serves a known node's session until it closes.
     fn serve(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()>;
 }
 
-/// Takes machines into the cluster.
+/// Handles join requests.
 pub trait JoinHandler: Send + Sync {
-    /// Takes in this machine, whose key was proven; the error says why it does not.
+    /// Admits a machine whose key is authenticated, or returns the reason for rejecting it.
     fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
 }
 
-/// What a node stands on.
+/// The real clock, randomness and store for bootstrap.
 pub(crate) struct NodeHost {
     begun: Instant,
     store: Arc<RaftStore>,
@@ -73,7 +73,7 @@ impl Host for NodeHost {
     }
 }
 
-/// What the peers hear.
+/// Hellos received by the peer transport.
 struct PeerHellos(watch::Receiver<Hellos>);
 
 impl HelloSource for PeerHellos {
@@ -86,17 +86,17 @@ impl HelloSource for PeerHellos {
         heard.mark_unchanged();
         Box::pin(async move {
             if heard.changed().await.is_err() {
-                // The peers are gone: there is no news any more.
+                // The peer transport has shut down, so no more changes will arrive.
                 std::future::pending::<()>().await;
             }
         })
     }
 }
 
-/// The other machines, and the console.
+/// Bootstrap's access to peers and the console.
 pub struct PeerClient {
     pub peers: Arc<Peers>,
-    /// One line on what is not well; none when all is.
+    /// A one-line description of the current problem, if any.
     pub trouble: watch::Sender<Option<String>>,
 }
 
@@ -135,23 +135,23 @@ impl BootstrapPeers for PeerClient {
     }
 }
 
-/// See the module.
+/// Serves bootstrap, join and store requests from peers.
 pub struct NodeBootstrap {
     former: podium_bootstrap::Bootstrapper,
     store: Arc<RaftStore>,
-    /// The store of a worker that takes a seat.
+    /// The store of a worker that is being promoted.
     pub learner: OnceLock<Arc<RaftStore>>,
-    /// Whom to trust; a member keeps it as its store's membership is.
+    /// The trusted voters. A member keeps them in sync with the Raft membership.
     voters: Voters,
-    /// Who belongs to the store, for those who ask a member.
+    /// The Raft membership, served to other machines.
     members: watch::Sender<MemberList>,
-    /// On a machine without a replica: the latest term of the store that it was told of.
+    /// The latest Raft term reported to a machine without a replica.
     pub told_term: AtomicU64,
-    /// That nobody leads, if nobody does.
+    /// Set while there is no leader.
     silence: watch::Sender<Option<Leaderless>>,
-    /// Gives join_handler, once this machine is a member.
+    /// Set once this machine is a member.
     pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
-    /// Sessions of other nodes, once there is somebody to serve them.
+    /// Handler for sessions from other nodes, once it has started.
     pub sessions: OnceLock<Arc<dyn NodeSessions>>,
 }
 
@@ -172,34 +172,33 @@ impl NodeBootstrap {
         })
     }
 
-    /// Who belongs to the store, as this member has it, and every change.
+    /// Subscribes to this member's view of the Raft membership.
     pub fn members(&self) -> watch::Receiver<MemberList> {
         self.members.subscribe()
     }
 
-    /// That nobody leads the store, if nobody does.
+    /// Returns the start and cause of the current leaderless period, if any.
     pub fn silence(&self) -> Option<Leaderless> {
         self.silence.borrow().clone()
     }
 
-    /// What this machine says before it has heard anybody.
+    /// Returns the hello to publish before any peer is known.
     pub(crate) fn first_hello(&self) -> Hello {
         self.former.first_hello()
     }
 
-    /// Forms the cluster with others or joins theirs, if this machine is in none; returns how it stands then: as a member or a
-    /// worker.
+    /// Bootstraps or joins a cluster unless this machine is already in one. Returns the resulting state: member or worker.
     pub(crate) async fn form(&self, others: &PeerClient) -> Result<BootstrapState, FormError> {
         self.former.listen(Arc::new(PeerHellos(others.peers.heard())));
         self.former.form(others).await
     }
 
-    /// Says hello as a worker; never returns.
+    /// Keeps publishing hellos as a worker.
     pub(crate) async fn greet(self: Arc<Self>, others: PeerClient) -> ! {
         self.former.greet(&others).await
     }
 
-    /// Learns from the store who belongs to it.
+    /// Refreshes the member list from the store.
     pub fn count(&self) {
         let (at, membership) = self.store.settled_members();
         let at = LogPosition::from(at);
@@ -212,8 +211,8 @@ impl NodeBootstrap {
         });
     }
 
-    /// Pins the members for the transport. Damage may have cost the store the knowledge of who they are; then it is mended by
-    /// the `first`.
+    /// Pins the members' keys for the transport. If corruption has erased the membership, pins the initial members (`first`) so that they
+    /// can repair the store.
     pub fn pin(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
         let members = self.store.status().membership.members;
         let pins = match members.is_empty() {
@@ -223,7 +222,7 @@ impl NodeBootstrap {
         others.peers.pin(pins);
     }
 
-    /// Says hello as a member, pins the members, and tells what keeps the cluster from serving; never returns.
+    /// Runs a member's loop: publishes hellos, pins member keys and reports why the cluster is unavailable.
     pub(crate) async fn keep(
         self: Arc<Self>,
         others: PeerClient,
@@ -259,7 +258,7 @@ impl NodeBootstrap {
         }
     }
 
-    /// `why` nobody leads, and for how long.
+    /// Records `why` there is no leader, and since when.
     fn note_silence(&self, why: Option<&String>, length: Duration) {
         let now = SystemClock::default().now().wall;
         let began = now.checked_sub(length).unwrap_or(now);
@@ -272,8 +271,8 @@ impl NodeBootstrap {
         });
     }
 
-    /// Whether there is a leader that can lead. One that has lost its quorum goes on calling itself the leader, and followers
-    /// that cannot elect another remember the last.
+    /// Whether there is a reachable leader with a quorum. A leader that has lost quorum still reports itself as leader, and followers that
+    /// cannot elect a new one remember the last.
     fn is_led(&self, status: &Status, now: Duration) -> bool {
         let heard = self.former.heard();
         let patience = self.former.founding().patience;
@@ -291,13 +290,13 @@ impl NodeBootstrap {
         leader.is_some_and(is_heard) && count * 2 > voters.len()
     }
 
-    /// What members are called, by the names of their keys.
+    /// Returns member names by key fingerprint.
     pub fn names<'a>(
         &self,
         members: impl Iterator<Item = &'a Member>,
     ) -> BTreeMap<Fingerprint, String> {
         let heard = self.former.heard();
-        // Whoever has not been heard since this machine's boot is known by the objects of the cluster.
+        // For peers not seen since boot, fall back to the names in the API objects.
         let known = machine_directory::names(&self.store.local());
         let name = |member: &Member| {
             let key = Fingerprint::of(&member.public_key);
@@ -321,7 +320,7 @@ impl NodeBootstrap {
     }
 }
 
-/// The members for the transport.
+/// Returns the member keys to pin in the transport.
 fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> PinnedKeys {
     let keys = members.map(|member| (member.id, member.public_key.clone())).collect();
     PinnedKeys { cluster: Some(cluster), keys }
@@ -335,7 +334,7 @@ impl LeaderMonitor for NodeBootstrap {
                 if silence.wait_for(Option::is_some).await.is_err() {
                     return std::future::pending().await;
                 }
-                // What is known may be over.
+                // A leader may have been elected in the meantime.
                 tokio::time::sleep(GRACE).await;
                 if let Some(silence) = &*silence.borrow_and_update() {
                     return silence.clone();
@@ -358,7 +357,7 @@ impl Services for NodeBootstrap {
         Box::pin(async move {
             match self.join_handler.get() {
                 Some(join_handler) => join_handler.join(applicant).await,
-                None => Err("this machine gives no places; ask a voter".to_owned()),
+                None => Err("this machine cannot accept join requests; contact a voter".to_owned()),
             }
         })
     }
@@ -374,7 +373,7 @@ impl Services for NodeBootstrap {
     }
 
     fn knows(&self, key: &[u8]) -> bool {
-        // Voters have to meet before there is a state to tell who else belongs.
+        // Voters must connect to each other before cluster state is available to identify other nodes.
         self.voters.has(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
     }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use podium_telemetry::Histogram;
 
-/// The store is opened before all else, and a process has one.
+/// Global because a process has one store, which is opened before anything else.
 static SYNCS: LazyLock<Mutex<Histogram>> = LazyLock::new(Mutex::default);
 
-/// The store's disk took so long for a sync.
+/// Records the duration of one fsync.
 pub(crate) fn note_sync(time: Duration) {
     SYNCS.lock().unwrap_or_else(PoisonError::into_inner).note(time, 1);
 }

@@ -1,8 +1,8 @@
-//! What makes this machine itself: its id in the store, and the key by which others know it.
+//! Machine identity: the Raft member ID and the identity key.
 //!
-//! Both are on STATE, made once, never used again for another. The id is another one if the machine gets a seat in the store later
-//! ([`crate::promotion`]); the key never is. What cluster the machine belongs to is in
-//! `podium_bootstrap::StateFiles`; the cluster's authority is in the store (`podium_pki::ca`).
+//! Both are generated once, stored on the STATE partition and never reused by another machine. The ID changes if the machine is promoted
+//! later ([`crate::promotion`]); the key never changes. Cluster membership is in `podium_bootstrap::StateFiles`, and the cluster CA is in
+//! the store (`podium_pki::ca`).
 
 use std::path::Path;
 
@@ -11,19 +11,19 @@ use podium_node_common::atomic_file;
 use podium_peer::NodeKey;
 use podium_store::MemberId;
 
-/// The file of the machine's id in the store.
+/// Name of the member ID file.
 const MEMBER: &str = "member";
 
-/// What is on the disk.
+/// The persisted machine identity.
 pub struct Identity {
-    /// This machine in the store, if it keeps one.
+    /// The Raft member ID, used if this machine has a replica.
     pub member: MemberId,
-    /// By which others know it.
+    /// The key that identifies this machine to peers.
     pub key: NodeKey,
 }
 
 impl Identity {
-    /// Reads the identity in `folder`, or makes one.
+    /// Reads the identity from `folder`, or generates one.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
         let member = open_member(folder)?;
@@ -32,7 +32,7 @@ impl Identity {
     }
 }
 
-/// The machine's id in the store, if it has one.
+/// Reads the machine's Raft member ID, if it has one.
 pub(crate) fn member(folder: &Path) -> anyhow::Result<Option<MemberId>> {
     let path = folder.join(MEMBER);
     let Some(bytes) = atomic_file::read(&path).with_context(|| path.display().to_string())? else {
@@ -42,17 +42,17 @@ pub(crate) fn member(folder: &Path) -> anyhow::Result<Option<MemberId>> {
     let number = u64::from_str_radix(text.trim(), 16);
     number
         .map(|number| Some(MemberId(number)))
-        .with_context(|| format!("{} holds no member's id", path.display()))
+        .with_context(|| format!("{} does not contain a valid member ID", path.display()))
 }
 
-/// Gives the machine another id in the store, with which nothing may be there of the one before.
+/// Persists a new member ID. No store data from the previous ID may remain.
 pub(crate) fn keep_member(folder: &Path, member: MemberId) -> anyhow::Result<()> {
     let path = folder.join(MEMBER);
     atomic_file::replace(&path, format!("{member}\n").as_bytes())
         .with_context(|| path.display().to_string())
 }
 
-/// An id that nobody ever had: random.
+/// Generates a unique random member ID.
 fn new_member() -> Result<MemberId, getrandom::Error> {
     let mut bytes = [0; 8];
     getrandom::fill(&mut bytes)?;
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_made_once() {
+    fn identity_is_generated_once() {
         let folder = tempfile::tempdir().expect("a folder");
         let made = Identity::open(folder.path()).expect("made");
         let read = Identity::open(folder.path()).expect("read");
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_identity_is_refused_by_name() {
+    fn corrupt_identity_error_names_the_file() {
         for file in ["member", "node.key"] {
             let folder = tempfile::tempdir().expect("a folder");
             Identity::open(folder.path()).expect("made");

@@ -1,5 +1,5 @@
-//! Waits for this machine's place in the cluster: see `podium_api::client::JoinRequest`. A machine that had its place before need not ask
-//! anybody, so its pods' network is there before a quorum is.
+//! Join client: waits until this machine is registered; see `podium_api::client::JoinRequest`. An already registered machine reads its pod
+//! CIDR locally, so pod networking starts without a quorum.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use podium_link::Cidr;
 use podium_store::View;
 use tokio::sync::watch;
 
-/// While there is no leader.
+/// Retry interval while there is no leader.
 const RETRY: Duration = Duration::from_millis(200);
-/// While another machine has the name: somebody has to act.
+/// Retry interval while another machine has the name, which needs operator action.
 const TAKEN: Duration = Duration::from_secs(5);
 
-/// The machine's pod addresses. Waits until the cluster has given them; `trouble` says why it has not.
+/// Waits for the machine's pod CIDR and returns it. Reports blocking errors through `trouble`.
 pub async fn enrol(
     enrolment: &JoinRequest,
     client: &SharedClient,
@@ -31,7 +31,7 @@ pub async fn enrol(
                 return range;
             }
             Err(EnrolmentError::Refused(refusal)) if refusal.may_pass() => {
-                tracing::debug!(%refusal, "no place in the cluster yet");
+                tracing::debug!(%refusal, "cannot register this machine yet");
                 RETRY
             }
             Err(error) => {

@@ -1,4 +1,4 @@
-//! A voter takes machines into the cluster: gives each its place, and tells it what it needs to know.
+//! Join server (the counterpart of kubeadm's token-based join). A voter registers new machines and returns their cluster settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +14,19 @@ use podium_uplink::voters::Voters;
 
 use crate::bootstrap::JoinHandler;
 
-/// While there is no leader.
+/// Retry interval while there is no leader.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What joining takes.
+/// A voter's handler for join requests.
 pub struct JoinServer {
-    /// Makes the Machine and the Node.
+    /// Creates the Machine and the Node.
     pub pipeline: Pipeline,
-    /// This cluster.
     pub cluster: ClusterId,
-    /// Its authority's certificate.
+    /// The cluster's CA certificate.
     pub authority_pem: String,
-    /// Whom the machine may trust.
+    /// The voters that the new machine should trust.
     pub voters: Voters,
-    /// Whether a cloud's controller-manager completes the Nodes.
+    /// Whether a cloud-controller-manager initialises the Nodes.
     pub in_cloud: bool,
 }
 
@@ -63,10 +62,10 @@ fn application(JoiningMachine { machine, address, ticket }: JoiningMachine) -> J
     JoinAttempt { name, key, fingerprint, address, token, may_vote }
 }
 
-/// Sees to it that the config's token has an end. Its time runs from here, and not from when somebody first comes with it.
+/// Ensures that the config's bootstrap token expires. Its lifetime starts now, not at first use.
 pub async fn found_token(pipeline: Pipeline) {
     while let Err(status) = pipeline.found_token().await {
-        tracing::debug!(%status, "the founding token is not made yet");
+        tracing::debug!(%status, "cannot create the founding join token yet");
         tokio::time::sleep(RETRY).await;
     }
 }

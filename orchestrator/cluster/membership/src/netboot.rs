@@ -1,12 +1,12 @@
-//! A cluster boots its next machine.
+//! Network boot (PXE and UEFI HTTP boot) of new machines from a running cluster.
 //!
 //! ```text
-//!  firmware ── PXE or HTTP boot ──► [`pxe_server`]: this machine's own image
-//!  the image has no config, and calls out ──► [`pending_machines`]: a Machine that waits ── approved ──► image and config ──► it installs, joins
+//!  firmware ── PXE or HTTP boot ──► `pxe_server`: this machine's own image
+//!  unconfigured machine announces itself ──► `pending_machines`: pending Machine ── approved ──► image and config ──► install, join
 //! ```
 //!
-//! The image is no secret, and is given to whoever asks on the link of this machine's first address. Addresses come from the network's own
-//! DHCP server.
+//! The image is not secret and is served to any client on the link of this machine's first address. The network's own DHCP server assigns
+//! addresses.
 
 mod pending_machines;
 mod pxe_server;
@@ -26,27 +26,28 @@ use podium_store::StoreHandle;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
-/// A copy of the image that runs: its slot is written to by upgrades, and slow to read.
+/// A copy of the running image, because its boot slot is slow to read and is written by upgrades.
 const IMAGE: &str = "/var/tmp/netboot.efi";
 
-/// What it takes.
+/// The network boot service.
 pub struct Netboot {
-    /// On a voter.
+    /// Set on voters only.
     pub client: Option<SharedClient>,
     pub state: Arc<dyn StoreHandle>,
     pub addresses: watch::Receiver<Vec<IpAddr>>,
 }
 
 impl Netboot {
-    /// Returns on a worker, whose threads go on, or if it cannot begin.
+    /// Runs the service. Returns if startup fails, or on a worker, where the server threads keep running.
     pub fn run(self) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
             let status = ask(Client::status).await?;
             let mut links = status.network.links.iter();
             let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
-            let link = link.context("it has no address of IPv4")?.name.clone();
+            let link = link.context("this machine has no IPv4 address")?.name.clone();
             let image = tokio::task::spawn_blocking(move || copy_image(&status)).await??;
-            pxe_server::serve(&link, image, self.addresses.clone()).context("its ports")?;
+            pxe_server::serve(&link, image, self.addresses.clone())
+                .context("cannot listen on the network boot ports")?;
             tracing::info!("blank machines on {link} are booted");
             let Some(client) = self.client else { return Ok(()) };
             let desk = pending_machines::ApprovalHandler {
@@ -61,7 +62,8 @@ impl Netboot {
 }
 
 fn copy_image(status: &Status) -> anyhow::Result<File> {
-    let path = status.slots.partition.as_ref().context("it was not started from a disk's slot")?;
+    let path =
+        status.slots.partition.as_ref().context("this machine was not booted from a disk slot")?;
     let mut slot = Partition::open(path)?.read(OsImageId::running(status.version.parse()?))?;
     let mut copy = std::io::BufWriter::new(File::create(IMAGE).context(IMAGE)?);
     std::io::copy(&mut slot, &mut copy).context(IMAGE)?;
@@ -69,7 +71,7 @@ fn copy_image(status: &Status) -> anyhow::Result<File> {
     File::open(IMAGE).context(IMAGE)
 }
 
-/// A socket for this link alone: pods are on another.
+/// Binds a socket to this interface only, which excludes pods.
 fn on_link(link: &str, kind: Type, port: u16) -> std::io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.bind_device(Some(link.as_bytes()))?;

@@ -1,17 +1,17 @@
-//! The node's name: what the objects of the cluster call this machine.
+//! Persistent node name.
 //!
-//! A name in the machine config wins. Otherwise the machine keeps the name that it first went by, on STATE: pods are bound to
-//! it, and an address that DHCP gives to another machine one day must not rename this one.
+//! A name in the machine config takes precedence. Otherwise the machine keeps its first name on the STATE partition: pods are bound to that
+//! name, so a later DHCP change must not rename the node.
 
 use std::path::Path;
 
 use anyhow::Context as _;
 use podium_node_common::atomic_file;
 
-/// The name's file, in the folder of the identity.
+/// File name in the identity directory.
 const FILE: &str = "name";
 
-/// The name to go by. `configured`: the machine config's; `found`: what DHCP, or else the hardware, calls the machine now.
+/// Chooses and persists the node name. `configured` comes from the machine config; `found` comes from DHCP or the hardware.
 pub fn keep(identity: &Path, configured: Option<&str>, found: &str) -> anyhow::Result<String> {
     let path = identity.join(FILE);
     let context = || path.display().to_string();
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_name_stays_until_the_config_names_another() {
+    fn first_name_persists_until_config_overrides_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let name = |configured, found| keep(folder.path(), configured, found).expect("a name");
         assert_eq!(name(None, "n1"), "n1");
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_names_nobody() {
+    fn empty_name_file_is_ignored() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::write(folder.path().join(FILE), "\n").expect("write");
         assert_eq!(keep(folder.path(), None, "n1").expect("a name"), "n1");

@@ -1,16 +1,16 @@
-//! This machine's seat in the store: taken when voters say that it has one, and left when they say that it has none.
+//! Promotion and demotion of this machine as a Raft member, following the voters' member list.
 //!
 //! ```text
-//!  worker   told of a seat ──► opens a store beside its work, gets the log ──► begins anew, as a member
-//!  member   asks another voter now and then ──► has no seat any more ────────► begins anew, as a worker
+//!  worker   is listed ──► opens a store and catches up while it keeps working ──► restarts as a member
+//!  member   polls another voter ──► is no longer listed ────────────────────────► restarts as a worker
 //! ```
 //!
-//! A voter without which the cluster was recovered has no seat any more either, and asks as soon as its store has heard of it.
+//! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
 //!
-//! Nearly everything that a node runs differs with a replica, so its program begins anew; pods outlive that. A worker goes on working
-//! until it has all of the log, and is away no longer than by any other start.
+//! Nearly every node component depends on whether there is a replica, so the process restarts; pods keep running. A worker keeps working
+//! until it has the whole log, so its downtime is that of an ordinary restart.
 //!
-//! What follows from what was told is decided in [`podium_bootstrap::MembershipState`]; who gets a seat, by the leader.
+//! [`podium_bootstrap::MembershipState`] decides the local transition. The leader chooses the members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,32 +31,29 @@ use crate::bootstrap::NodeBootstrap;
 use crate::identity;
 use crate::startup::{DeferredTransport, Options, open_store};
 
-/// How often a member asks whether it still is one: whoever has left gets no log that could say so. It takes a handshake of a
-/// millisecond.
+/// Membership polling interval. A removed member no longer receives the log, so it must poll. Each poll costs a 1 ms handshake.
 const ASK: Duration = Duration::from_secs(10);
-/// While the log does not come, or the disk fails.
+/// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What taking a seat takes.
+/// Carries out this machine's promotion and demotion.
 pub struct MembershipContext {
     /// This machine's public identity key.
     pub key: Vec<u8>,
-    /// Which cluster.
     pub cluster: ClusterId,
-    /// Where its standing is kept.
+    /// Storage for the membership state.
     pub files: StateFiles,
-    /// The other machines.
     pub peers: Arc<Peers>,
-    /// Hands the store what other members say.
+    /// Routes messages from other members to the store.
     pub former: Arc<NodeBootstrap>,
-    /// The store's way to them.
+    /// The store's transport to other members.
     pub way: Arc<DeferredTransport>,
-    /// How a store is opened.
+    /// Options for opening the store.
     pub options: Options,
 }
 
 impl MembershipContext {
-    /// On a machine without a replica: takes a seat when it is told of one. Returns when the program has to begin anew, and why.
+    /// Waits for promotion on a machine without a replica. Returns the reason when the process must restart.
     pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
         let (mut seat, told) = (self.read().await, lists.clone());
         loop {
@@ -67,28 +64,29 @@ impl MembershipContext {
                         return turn;
                     }
                     if lists.changed().await.is_err() {
-                        // Nobody tells anything any more: this node ends.
+                        // The sender is gone, so the node is shutting down.
                         pending::<()>().await;
                     }
                 }
             };
             let new = tokio::select! {
-                () = self.learn(&seat, &told) => return "this machine has the store now",
+                () = self.learn(&seat, &told) => return "this machine now has a replica of the store",
                 turn = turn => match turn {
                     MembershipAction::Take(new) | MembershipAction::Leave(new) => new,
                     MembershipAction::Stay => continue,
                 }
             };
             self.keep(&new).await;
-            // What was opened for another seat is in the way.
+            // A store that is open under the previous member ID requires a restart.
             if seat.member.is_some() {
-                return "this machine's seat in the store is another";
+                return "this machine's Raft membership has changed";
             }
             seat = new;
         }
     }
 
-    /// On a machine with a replica: returns when it has no seat any more, and is a worker on its disk. `place` is what it needs as one.
+    /// Waits for demotion on a machine with a replica, and returns once the worker state is persisted. `place` holds the settings it needs
+    /// as a worker.
     pub async fn hold(
         &self,
         store: &RaftStore,
@@ -100,21 +98,23 @@ impl MembershipContext {
                 () = sleep(ASK) => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
-            // Who is alone has nobody to ask.
+            // A sole member has no peer to poll.
             if store.settled_members().1.members.len() < 2 {
                 continue;
             }
             match ask(others).await {
                 Ok(told) if self.has_left(store, &told, &place).await => {
-                    return "this machine has no seat in the store any more";
+                    return "this machine is no longer a Raft member";
                 }
                 Ok(_) => {}
-                Err(error) => tracing::debug!("nobody says who belongs to the store: {error:#}"),
+                Err(error) => {
+                    tracing::debug!("cannot fetch the member list from any voter: {error:#}")
+                }
             }
         }
     }
 
-    /// Whether a list says that this member is none any more; it is a worker on its disk then.
+    /// Whether the list removes this member. If so, persists the worker state first.
     pub async fn has_left(
         &self,
         store: &RaftStore,
@@ -123,7 +123,7 @@ impl MembershipContext {
     ) -> bool {
         let (at, membership) = store.settled_members();
         let (mut at, me) = (LogPosition::from(at), store.status().member);
-        // Its log may have told it itself, and then the others know no more.
+        // If the local log already has the removal, a list at the same position must count as newer.
         if !membership.members.contains_key(&me) {
             at.index = at.index.saturating_sub(1);
         }
@@ -158,10 +158,10 @@ impl MembershipContext {
         }
     }
 
-    /// Gets the log, if there is a seat; returns when this machine has all that was committed when it asked.
+    /// Replicates the log if this machine is a member. Returns once it has everything committed at the time of its read.
     async fn learn(&self, seat: &MembershipState, told: &watch::Receiver<MemberList>) {
         let Some(member) = seat.member.map(MemberId) else { return pending().await };
-        tracing::info!(%member, "taking a seat in the store");
+        tracing::info!(%member, "joining the Raft cluster as a learner");
         let store = loop {
             match self.open(member).await {
                 Ok(store) => break store,
@@ -169,13 +169,13 @@ impl MembershipContext {
             }
             sleep(RETRY).await;
         };
-        // Nobody else sets it: a further seat begins with a new program.
+        // Set only once, because another membership change restarts the process.
         let _ = self.former.learner.set(Arc::clone(&store));
         loop {
             self.pin(&store, seat, &told.borrow());
             match store.read().await {
                 Ok(_) => return,
-                Err(error) => tracing::debug!(%error, "the log is not here yet"),
+                Err(error) => tracing::debug!(%error, "waiting to catch up with the Raft log"),
             }
             sleep(RETRY).await;
         }
@@ -185,13 +185,13 @@ impl MembershipContext {
         let disk = self.options.disk()?;
         let folder = self.options.identity();
         if identity::member(&folder)? != Some(member) {
-            podium_store::erase(&disk).await.context("make the store's folder blank")?;
+            podium_store::erase(&disk).await.context("cannot erase the store directory")?;
             identity::keep_member(&folder, member)?;
         }
         open_store(&self.options, disk, member, self.way.clone()).await
     }
 
-    /// Says who may speak to this store.
+    /// Pins the keys of the members allowed to contact this store.
     fn pin(&self, store: &RaftStore, seat: &MembershipState, told: &MemberList) {
         let (at, membership) = store.settled_members();
         let logged = MemberList::new(at.into(), &membership);

@@ -1,11 +1,11 @@
-//! Most voters are lost: what this one has and who is missing, and to go on without them.
+//! Quorum recovery after losing a majority of voters (the counterpart of etcd's --force-new-cluster).
 //!
 //! ```text
-//!  administrator ── names the lost ──► nobody leads, and nobody who is there has more ──► the store stops, and is ordered to be founded
-//!  anew ──► the node begins anew ──► the store has one member, and takes writes; the leader gives the other seats to other machines
+//!  administrator lists the lost voters ──► check: no leader, and no survivor has a newer log ──► the store stops and is marked for recovery
+//!  ──► the node restarts ──► the store accepts writes with one member ──► the leader promotes other machines
 //! ```
 //!
-//! How the lost are kept out is the store's matter (`podium_store`, `fence`); how they come back, that of [`crate::promotion`].
+//! The store fences off the lost voters (`podium_store`, `fence`). [`crate::promotion`] handles their return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,18 +25,18 @@ use tokio::time::sleep;
 use crate::bootstrap::NodeBootstrap;
 use crate::startup::RestartSender;
 
-/// Between the answer and the end of this program: whoever does not get it asks the next one.
+/// Delay between the response and the restart. A client that misses the response asks the restarted process.
 const ANSWERING: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// Handles quorum recovery requests on a voter.
 pub struct QuorumRecovery {
-    /// What this machine is called.
+    /// This machine's name.
     pub name: String,
-    /// Knows who is there.
+    /// Provides member names and leader state.
     pub former: Arc<NodeBootstrap>,
     /// This voter's replica.
     pub store: Arc<RaftStore>,
-    /// Begins the node anew.
+    /// Triggers a node restart.
     pub anew: RestartSender,
 }
 
@@ -82,17 +82,19 @@ impl QuorumRecovery {
         if named != missing {
             let missing = survey.missing.join(",");
             return Err(Status::bad_request(format!(
-                "{LOST_PARAMETER}: {lost:?} are not those that do not answer, {missing:?}"
+                "{LOST_PARAMETER}: {lost:?} does not match the voters that do not answer, {missing:?}"
             )));
         }
-        tracing::warn!(lost, "an administrator has this machine go on without others");
+        tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
         let ordered = self.store.found_anew().await;
-        // Also if its disk has failed it: a store that has stopped does not come back by itself.
+        // Restart after a disk failure too, because a stopped store never resumes.
         if self.store.status().stopped.is_some() {
             let anew = self.anew.clone();
             tokio::spawn(async move {
                 sleep(ANSWERING).await;
-                anew.send_replace(Some("this machine goes on without those that are lost"));
+                anew.send_replace(Some(
+                    "this machine is recovering quorum without the lost voters",
+                ));
             });
         }
         ordered.map_err(|error| Status::from_store(&error))?;

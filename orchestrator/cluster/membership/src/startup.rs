@@ -1,7 +1,7 @@
-//! This machine's membership of its cluster: identity, store, other machines, from a disk to a member.
+//! Membership startup: loads the identity and the store, discovers peers, and bootstraps or joins the cluster.
 //!
-//! In two steps, because the first needs no network: [`OpenedMachine`] has the store, and on a machine that expects no others the
-//! cluster too; [`OpenedMachine::meet`] finds the others, and forms the cluster with them if there is none.
+//! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store and, for a single-machine cluster, completes
+//! bootstrap. [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -28,68 +28,68 @@ use crate::bootstrap::{NodeBootstrap, NodeHost, PeerClient};
 use crate::identity::Identity;
 use crate::promotion::MembershipContext;
 
-/// Addresses at which other machines were found, in the folder of the identity.
+/// File in the identity directory that caches peer addresses.
 const HINTS: &str = "peers";
-/// How often they are written, if they have changed.
+/// Interval at which changed peer addresses are saved.
 const HINTS_INTERVAL: Duration = Duration::from_secs(10);
-/// More are not worth trying.
+/// Maximum number of cached peer addresses.
 const HINTS_MAX: usize = 64;
 
-/// What is known before the machine has a name or an address.
+/// Options that are known before the machine has a name or an address.
 #[derive(Clone)]
 pub struct Options {
-    /// The folder of everything that is kept.
+    /// The persistent state directory.
     pub state: PathBuf,
-    /// How many machines form the cluster.
+    /// Number of initial members.
     pub expect: u32,
-    /// How much slower than usual the machine is.
+    /// Timeout multiplier for slow machines.
     pub factor: u32,
-    /// Whether a blank store is encrypted from its start: the machine has no other version that would have to read it.
+    /// Whether a new store is encrypted from the start. Set when no other installed version would have to read it.
     pub encrypts: bool,
 }
 
-/// What is done between the end of the store and the end of this program.
+/// A shutdown hook that runs after the store stops and before the process exits.
 pub type ShutdownHook = OnceLock<Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>;
 
-/// Told why the program has to begin anew.
+/// Requests a process restart, with the reason.
 pub type RestartSender = watch::Sender<Option<&'static str>>;
 
 impl Options {
-    /// The folder of what makes this machine itself.
+    /// Returns the identity directory.
     pub fn identity(&self) -> PathBuf {
         self.state.join("identity")
     }
 
     /// The store's disk.
     pub(crate) fn disk(&self) -> anyhow::Result<OsDisk> {
-        let disk = OsDisk::open(self.state.join("raft")).context("open the store's folder")?;
+        let disk =
+            OsDisk::open(self.state.join("raft")).context("cannot open the store directory")?;
         Ok(disk.timed(crate::fsync_latency::note_sync))
     }
 }
 
-/// How other machines are found.
+/// Peer discovery settings.
 pub struct DiscoveryConfig {
     /// This machine's name.
     pub name: String,
     /// The cluster's token.
     pub token: Vec<u8>,
-    /// That of its voters, if this machine has it.
+    /// The voter token, if this machine has it.
     pub voter_token: Option<Vec<u8>>,
-    /// The one that it joins by, if it has one.
+    /// The join token, if this machine has one.
     pub join_token: Option<Vec<u8>>,
-    /// Where to listen.
     pub listen: SocketAddr,
     /// This machine's addresses, as they change.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Addresses of others, from the config.
+    /// Peer addresses from the config.
     pub listed: Vec<SocketAddr>,
-    /// Whether to look for others by multicast.
+    /// Whether to use multicast discovery.
     pub multicast: bool,
-    /// One line on what is not well; none when all is.
+    /// A one-line description of the current problem, if any.
     pub trouble: watch::Sender<Option<String>>,
 }
 
-/// A machine whose disk was read.
+/// A machine whose persistent state is loaded.
 pub struct OpenedMachine {
     identity: Identity,
     folder: PathBuf,
@@ -102,33 +102,30 @@ pub struct OpenedMachine {
     farewell: Arc<ShutdownHook>,
 }
 
-/// A machine of a cluster.
+/// A machine's handles to the cluster that it has joined.
 pub struct Cluster {
-    /// This machine.
     pub identity: Identity,
-    /// Which cluster.
     pub id: ClusterId,
-    /// Its replica; that of a worker is blank, and shut down.
+    /// The local replica. On a worker it is empty and shut down.
     pub store: Arc<RaftStore>,
-    /// A worker's place.
+    /// The join response, on a worker.
     pub joined: Option<JoinResponse>,
-    /// Where that is kept.
+    /// Storage for the membership state.
     pub files: StateFiles,
-    /// Who votes, and may speak for the cluster.
+    /// The voters, which are trusted to act for the cluster.
     pub voters: Voters,
-    /// The other machines.
     pub peers: Arc<Peers>,
-    /// The way to the voters: a worker has one connection to each.
+    /// Transport to the voters. A worker has one connection to each.
     pub uplink: Arc<dyn VoterTransport>,
-    /// Answers the other machines.
+    /// Serves peer requests.
     pub former: Arc<NodeBootstrap>,
-    /// The way into the store, and out of it.
+    /// Handles promotion and demotion.
     pub seating: Arc<MembershipContext>,
-    /// For when the store stops by itself.
+    /// Hook that runs if the store stops unexpectedly.
     pub farewell: Arc<ShutdownHook>,
 }
 
-/// The store is opened before the other machines can be spoken to.
+/// A late-bound transport, because the store is opened before the peer transport starts.
 #[derive(Debug, Default)]
 pub struct DeferredTransport(OnceLock<Arc<dyn Transport>>);
 
@@ -141,7 +138,7 @@ impl Transport for DeferredTransport {
         match self.0.get() {
             Some(transport) => transport.call(to, message),
             None => Box::pin(async move {
-                let reason = "this machine does not speak to others yet".to_owned();
+                let reason = "the peer transport has not started yet".to_owned();
                 Err(TransportError::Unreachable { to, reason })
             }),
         }
@@ -149,17 +146,17 @@ impl Transport for DeferredTransport {
 }
 
 impl OpenedMachine {
-    /// Reads the disk. A blank machine that expects no others is a cluster afterwards.
+    /// Loads the persistent state. Bootstraps the cluster on a blank machine that expects no peers.
     pub async fn open(options: Options) -> anyhow::Result<Self> {
         let folder = options.identity();
         let identity = Identity::open(&folder)?;
         let disk = options.disk()?;
-        let beside = disk.beside(&folder).context("open the identity's folder")?;
+        let beside = disk.beside(&folder).context("cannot open the identity directory")?;
         let files = StateFiles::new(Arc::new(beside));
-        // What is left of a seat that this machine has no more would speak up once again.
+        // Erase the store of a former membership, which would otherwise take part in Raft again.
         let seat = files.read_seat().await?.member.map(MemberId);
         if files.read_joined().await?.is_some() && seat != Some(identity.member) {
-            podium_store::erase(&disk).await.context("make the store's folder blank")?;
+            podium_store::erase(&disk).await.context("cannot erase the store directory")?;
         }
         let way = Arc::new(DeferredTransport::default());
         let store = open_store(&options, disk, identity.member, way.clone()).await?;
@@ -174,7 +171,7 @@ impl OpenedMachine {
         Ok(Self { identity, folder, files, standing, store, ground, way, options, farewell })
     }
 
-    /// Waits until the store has stopped by itself and the farewell is said, and gives the reason.
+    /// Waits for the store to stop unexpectedly, runs the shutdown hook and returns the reason.
     pub fn failure(&self) -> BoxFuture<'static, String> {
         let (failure, farewell) = (self.store.failure(), Arc::clone(&self.farewell));
         Box::pin(async move {
@@ -186,7 +183,7 @@ impl OpenedMachine {
         })
     }
 
-    /// Looks for the other machines, and returns when this one is a member of a cluster.
+    /// Discovers peers and returns once this machine is in a cluster.
     pub async fn meet(self, meeting: DiscoveryConfig) -> anyhow::Result<Cluster> {
         let Self { identity, folder, files, standing, store, ground, way, options, farewell } =
             self;
@@ -220,12 +217,12 @@ impl OpenedMachine {
             hello: former.first_hello(),
         };
         let peers = Arc::new(Peers::start(config, former.clone()).await?);
-        // Nobody else sets it.
+        // This is the only writer.
         let _ = way.0.set(peers.transport());
         let key = identity.key.public().to_vec();
         let others = PeerClient { peers: Arc::clone(&peers), trouble: meeting.trouble };
         let standing = former.form(&others).await?;
-        let id = standing.cluster().context("this machine is in no cluster")?;
+        let id = standing.cluster().context("this machine is not in a cluster")?;
         tokio::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
         tokio::spawn(keep_hints(Arc::downgrade(&peers), hints));
         let seating = Arc::new(MembershipContext {
@@ -241,10 +238,12 @@ impl OpenedMachine {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
                 tokio::spawn(greet(Arc::clone(&former), others));
-                let joined =
-                    join_handler.read_joined().await?.context("this worker's place is gone")?;
+                let joined = join_handler
+                    .read_joined()
+                    .await?
+                    .context("this worker's join state is missing")?;
                 voters.are(joined.voters.clone());
-                // Whoever was away while the store was founded anew may ask this one first.
+                // A former voter that missed a quorum recovery may contact this machine first.
                 let told = join_handler.read_seat().await?.list.at.term;
                 former.told_term.fetch_max(told, Ordering::Relaxed);
                 peers.pin(PinnedKeys { cluster: Some(id), ..PinnedKeys::default() });
@@ -297,14 +296,15 @@ async fn greet(former: Arc<NodeBootstrap>, others: PeerClient) {
     former.greet(others).await;
 }
 
-/// Opens the store, on a disk that holds nothing or what this member has written.
+/// Opens the store. The disk must be empty or hold this member's data.
 pub(crate) async fn open_store(
     options: &Options,
     disk: OsDisk,
     member: MemberId,
     way: Arc<DeferredTransport>,
 ) -> anyhow::Result<Arc<RaftStore>> {
-    // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
+    // A sole member has no rival leader to wait for, so its timeouts are not scaled. A single-machine cluster may have gained peers since
+    // bootstrap.
     let has_peers = options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty();
     let options = StoreOptions {
         member,
@@ -312,15 +312,15 @@ pub(crate) async fn open_store(
         first_key_seconds: options.encrypts.then(now_seconds),
     };
     let store = podium_control_plane::open_store(options, disk, way).await;
-    Ok(Arc::new(store.context("open the store")?))
+    Ok(Arc::new(store.context("cannot open the store")?))
 }
 
-/// This machine, as it introduces itself.
+/// Builds this machine's advertised identity.
 fn machine(identity: &Identity, name: String) -> MachineIdentity {
     MachineIdentity { member: identity.member.0, name, public_key: identity.key.public().to_vec() }
 }
 
-/// A hint that cannot be read is none.
+/// Reads cached peer addresses, ignoring invalid ones.
 fn read_hints(file: &Path) -> Vec<SocketAddr> {
     let bytes = atomic_file::read(file).ok().flatten().unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -340,11 +340,11 @@ async fn keep_hints(peers: std::sync::Weak<Peers>, file: PathBuf) {
         }
         let text: String = known.iter().map(|address| format!("{address}\n")).collect();
         let file = file.clone();
-        // A disk may take its time, in which the leader's heartbeats need this thread.
+        // Disk I/O may be slow, and the leader's heartbeats need this thread.
         let kept = spawn_blocking(move || atomic_file::replace(&file, text.as_bytes())).await;
         match kept.map_err(std::io::Error::other).flatten() {
             Ok(()) => written = known,
-            Err(error) => tracing::warn!(%error, "cannot keep the other machines' addresses"),
+            Err(error) => tracing::warn!(%error, "cannot save peer addresses"),
         }
     }
 }
@@ -365,7 +365,7 @@ async fn follow_addresses(
     }
 }
 
-/// Since 1970.
+/// Returns the Unix time in seconds.
 pub fn now_seconds() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or_default()
 }

@@ -1,8 +1,7 @@
-//! Addresses: whom to try where, and when again.
+//! Peer address book with dial backoff.
 //!
-//! They come from the config (kept for ever), from announcements, from other machines' hellos, from whoever connected, and
-//! from the last run. None is believed before its key was seen. The book is bounded: the address that has not worked for
-//! the longest makes room.
+//! Addresses come from the config (never evicted), announcements, peers' hellos, inbound connections and the previous run. None is trusted
+//! until the key behind it is verified. When the book is full, the address that has failed the longest is evicted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,28 +9,26 @@ use std::time::Duration;
 
 use podium_bootstrap::Fingerprint;
 
-/// Machines times addresses, with room; whoever floods it pushes out only what does not work.
+/// Capacity. A flood evicts only failing addresses.
 const ADDRESSES_MAX: usize = 512;
-/// How many addresses of one machine are tried and told.
+/// Maximum number of addresses dialled and gossiped per machine.
 pub(crate) const PER_MACHINE_MAX: usize = 8;
 
-/// One address.
 #[derive(Clone, Debug)]
 struct Entry {
-    /// Stands in the config.
+    /// Whether the address is in the config.
     listed: bool,
-    /// The key that was seen there last, or that somebody says is there.
+    /// The key last seen at, or reported for, this address.
     key: Option<Fingerprint>,
-    /// When that key was seen or told, on the monotonic clock.
+    /// Monotonic time at which the key was seen or reported.
     at: Duration,
-    /// Somebody is trying it, or speaks through it.
+    /// Whether a dial or session is using the address.
     busy: bool,
-    /// Not before.
+    /// Earliest time of the next dial.
     next: Duration,
     failures: u32,
 }
 
-/// All addresses.
 #[derive(Debug)]
 pub(crate) struct AddressBook {
     me: Fingerprint,
@@ -44,7 +41,7 @@ impl AddressBook {
         Self { me, retry, entries: BTreeMap::new() }
     }
 
-    /// Takes an address; `true` if it is new, or is somebody else's now.
+    /// Adds an address. Returns `true` if it is new or its key has changed.
     pub(crate) fn learn(
         &mut self,
         address: SocketAddr,
@@ -74,7 +71,7 @@ impl AddressBook {
         true
     }
 
-    /// The worst address that may go.
+    /// Evicts the worst evictable address.
     fn forget_one(&mut self) -> bool {
         let may_go = self.entries.iter().filter(|(_, entry)| !entry.listed && !entry.busy);
         let worst = may_go
@@ -83,7 +80,7 @@ impl AddressBook {
         worst.is_some_and(|address| self.entries.remove(&address).is_some())
     }
 
-    /// The addresses to try now; each is busy until [`AddressBook::done`]. Machines for which `has` holds are spoken to already.
+    /// Returns the addresses to dial now and marks each busy until [`AddressBook::done`]. Skips connected machines, as reported by `has`.
     pub(crate) fn due(
         &mut self,
         now: Duration,
@@ -106,14 +103,14 @@ impl AddressBook {
         self.entries.values().filter(|entry| !entry.busy).map(|entry| entry.next).min()
     }
 
-    /// Whose address it is.
+    /// Records the key found at an address.
     pub(crate) fn found(&mut self, address: SocketAddr, key: Fingerprint, now: Duration) {
         if let Some(entry) = self.entries.get_mut(&address) {
             (entry.key, entry.at, entry.failures) = (Some(key), now, 0);
         }
     }
 
-    /// An attempt or a session is over; `wait` at least so long before the next.
+    /// Ends a dial or session. The next dial is at least `wait` later.
     pub(crate) fn done(
         &mut self,
         address: SocketAddr,
@@ -130,7 +127,7 @@ impl AddressBook {
         }
     }
 
-    /// Where a machine may be reached, the best first.
+    /// Returns a machine's addresses, best first.
     pub(crate) fn of(&self, key: &Fingerprint) -> Vec<SocketAddr> {
         let mut known: Vec<_> =
             self.entries.iter().filter(|(_, entry)| entry.key.as_ref() == Some(key)).collect();
@@ -138,12 +135,12 @@ impl AddressBook {
         known.into_iter().map(|(address, _)| *address).take(PER_MACHINE_MAX).collect()
     }
 
-    /// Whether a machine may connect from there. The config, or somebody who had proven the token, has said so.
+    /// Whether the config or an authenticated peer has listed this source address.
     pub(crate) fn expects(&self, address: IpAddr) -> bool {
         self.entries.keys().any(|known| known.ip().to_canonical() == address.to_canonical())
     }
 
-    /// Every machine and where it was seen: for others, and for the next run.
+    /// Returns the addresses of all machines, for gossip and for the next run.
     pub(crate) fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         let mut known: BTreeMap<Fingerprint, Vec<SocketAddr>> = BTreeMap::new();
         for (address, entry) in &self.entries {
@@ -177,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_fails_is_tried_less_and_less_often() {
+    fn failing_address_backs_off() {
         let mut book = AddressBook::new(key(0), RETRY);
         assert!(book.learn(address(1), None, false, seconds(0)));
         let mut now = seconds(0);
@@ -193,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_spoken_to_is_not_tried_elsewhere_and_oneself_never() {
+    fn connected_peers_and_own_key_are_not_dialled() {
         let mut book = AddressBook::new(key(0), RETRY);
         book.learn(address(1), Some(key(1)), false, seconds(0));
         book.learn(address(2), Some(key(1)), false, seconds(0));
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_changes_hands_is_tried_at_once() {
+    fn address_with_new_key_is_dialled_immediately() {
         let mut book = AddressBook::new(key(0), RETRY);
         book.learn(address(1), Some(key(1)), false, seconds(0));
         for _ in 0..9 {
@@ -221,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_addresses_pushes_out_neither_the_listed_nor_those_in_use() {
+    fn address_flood_keeps_configured_and_busy_entries() {
         let mut book = AddressBook::new(key(0), RETRY);
         book.learn(address(1), None, true, seconds(0));
         book.learn(address(2), Some(key(2)), false, seconds(0));

@@ -1,7 +1,7 @@
-//! Announcements: one small datagram that says where a machine is to be found, sealed with the token.
+//! Discovery announcements: small datagrams with a machine's addresses, authenticated with the cluster token.
 //!
-//! They are hints: whoever repeats one gains a connection attempt to an address that a machine with the token had. The seal
-//! keeps strangers' packets from costing more than one MAC, and a look whether they are of our kind, so that somebody can say so.
+//! They are only hints: a replay merely causes a connection attempt to an address that a token holder once had. An unauthenticated packet
+//! costs one MAC check and one parse, which detects announcements that use another token.
 
 use std::net::SocketAddr;
 
@@ -9,40 +9,40 @@ use podium_bootstrap::Fingerprint;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-/// IPv6's smallest MTU leaves more; nothing here is longer.
+/// Maximum datagram size, below the minimum IPv6 MTU.
 pub(crate) const DATAGRAM_BYTES: usize = 1024;
-/// A machine with more addresses is found by these.
+/// Maximum number of announced addresses.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 const SEAL_BYTES: usize = 32;
 
-/// Where a machine is.
+/// A machine's key and addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
     pub(crate) key: Fingerprint,
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
-/// A further version is a further variant.
+/// Each new version adds a variant.
 #[derive(Serialize, Deserialize)]
 enum Datagram {
     V1(Announcement),
 }
 
-/// The bytes of an announcement.
+/// Encodes an announcement with its MAC.
 pub(crate) fn seal(announcement: &Announcement, key: &hmac::Key) -> Option<Vec<u8>> {
     let bytes = postcard::to_allocvec(&Datagram::V1(announcement.clone())).ok()?;
     let bytes = seal_bytes(bytes, key);
     (bytes.len() <= DATAGRAM_BYTES).then_some(bytes)
 }
 
-/// Appends the seal.
+/// Appends the MAC.
 pub(crate) fn seal_bytes(mut bytes: Vec<u8>, key: &hmac::Key) -> Vec<u8> {
     let seal = hmac::sign(key, &bytes);
     bytes.extend_from_slice(seal.as_ref());
     bytes
 }
 
-/// What a datagram says, if somebody with the token made it.
+/// Decodes a datagram if its MAC is valid.
 pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
     let (bytes, seal) = datagram.split_at_checked(datagram.len().checked_sub(SEAL_BYTES)?)?;
     hmac::verify(key, bytes, seal).ok()?;
@@ -50,7 +50,7 @@ pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
     (announcement.addresses.len() <= ADDRESSES_MAX).then_some(announcement)
 }
 
-/// Whose a datagram that does not [`open`] says it is, if it is an announcement, sealed with another token.
+/// Returns the claimed sender of a datagram that fails [`open`], if it is an announcement that uses another token.
 pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
     let body = datagram.get(..datagram.len().checked_sub(SEAL_BYTES)?)?;
     let (Datagram::V1(announcement), rest) = postcard::take_from_bytes(body).ok()?;
@@ -63,7 +63,7 @@ mod tests {
     use crate::token_proof::TokenKeys;
 
     #[test]
-    fn only_the_tokens_holders_announce() {
+    fn announcement_requires_cluster_token() {
         let keys = TokenKeys::new(&[7; 16]).announcement;
         let address: SocketAddr = "10.77.0.11:6444".parse().expect("an address");
         let said = Announcement { key: Fingerprint([9; 32]), addresses: vec![address] };

@@ -1,4 +1,4 @@
-//! A machine that only calls: it does not listen, and looks for nobody. Thousands of them fit into a process that measures.
+//! Dial-only peer client without a listener or discovery. Benchmarks run thousands of them in one process.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,6 @@ use crate::identity::NodeKey;
 use crate::timeouts::PeerTimeouts;
 use crate::tls::{Protocol, Session, Tls};
 
-/// See the module.
 pub struct Dialer {
     tls: Tls,
     from: IpAddr,
@@ -18,18 +17,12 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// With this identity, from this address of the host.
-    ///
-    /// # Errors
-    /// TLS could not be set up.
+    /// Creates a client with this identity and source address. Fails if TLS setup fails.
     pub fn new(key: &NodeKey, from: IpAddr, pace: PeerTimeouts) -> io::Result<Self> {
         Ok(Self { tls: Tls::new(key, pace.patience).map_err(io::Error::other)?, from, pace })
     }
 
     /// Opens a session to the machine with this key.
-    ///
-    /// # Errors
-    /// It does not answer there.
     pub async fn open(
         &self,
         to: SocketAddr,
@@ -42,7 +35,9 @@ impl Dialer {
         let secured = timeout(self.pace.connect, connect).await??;
         match secured.key == key {
             true => Ok(secured.into()),
-            false => Err(io::Error::other(format!("{to} is another machine"))),
+            false => Err(io::Error::other(format!(
+                "{to} is another machine: its identity key does not match"
+            ))),
         }
     }
 }

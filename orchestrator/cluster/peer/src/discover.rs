@@ -1,4 +1,4 @@
-//! Announcements on the local network: sent every second by every machine, heard by every machine.
+//! Multicast peer discovery. Every machine announces itself on the local network once per second.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -14,7 +14,7 @@ use crate::peers::Shared;
 /// An administratively scoped group (RFC 2365): it does not leave the site, and with a TTL of 1 not the link.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 64, 44);
 
-/// Listens to the group on every interface that has one of this machine's addresses, and sends to it from each of them.
+/// Joins the group on every interface that has one of this machine's addresses, and sends announcements from each.
 pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
     let mut addresses = shared.addresses.subscribe();
     loop {
@@ -27,7 +27,7 @@ pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
             },
         };
         if let Err(error) = ended {
-            shared.complaints.note(format!("machines cannot be found by multicast: {error}"));
+            shared.complaints.note(format!("multicast discovery failed: {error}"));
         }
         tokio::time::sleep(shared.pace.hello).await;
     }
@@ -53,8 +53,8 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
     }
 }
 
-/// Another cluster may well be on this network; or this machine's config, or that one's, has the wrong token. Or the cluster's token was
-/// changed while one of the two was off: a voter that is missed is looked for where its name comes from, and has to show its key there.
+/// Handles an announcement that uses another token. The cause may be another cluster, a misconfigured token, or a token change while one
+/// machine was off. If it claims to be from a disconnected voter, dials the source, which must then prove its key.
 pub(crate) fn hear_foreign(shared: &Shared, key: Fingerprint, from: SocketAddr) {
     if !shared.services.votes(key) {
         shared.complaints.note_once(format!("{}: announces itself with another token", from.ip()));
@@ -70,7 +70,7 @@ fn listen(own: &[IpAddr], port: u16) -> io::Result<UdpSocket> {
     socket.set_multicast_ttl_v4(1)?;
     socket.bind(&SockAddr::from(SocketAddrV4::new(GROUP, port)))?;
     for address in v4(own) {
-        // Two addresses of one interface join it twice.
+        // Two addresses on one interface cause a duplicate join.
         match socket.join_multicast_v4(&GROUP, &address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             joined => joined?,
@@ -87,7 +87,7 @@ async fn send(shared: &Shared, socket: &UdpSocket, own: &[IpAddr], port: u16) {
     let announcement = Announcement { key: shared.me, addresses };
     let Some(bytes) = seal(&announcement, &shared.tokens.announcement) else { return };
     for address in v4(own) {
-        // A link that is down now may be up at the next second.
+        // A link that is down may be up for the next announcement.
         if SockRef::from(socket).set_multicast_if_v4(&address).is_ok() {
             let _ = socket.send_to(&bytes, SocketAddr::from((GROUP, port))).await;
         }

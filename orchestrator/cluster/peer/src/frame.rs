@@ -1,6 +1,6 @@
-//! Frames on a stream: a length (u32, little endian), then so many bytes.
+//! Length-prefixed framing: a little-endian u32 length, then the payload.
 //!
-//! Memory is taken as bytes arrive, never because a length says so, and a length above the limit ends the connection.
+//! Memory is allocated as bytes arrive, never from the declared length. A length above the limit closes the connection.
 
 use std::io;
 use std::time::Duration;
@@ -10,27 +10,23 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-/// Why a frame was not read or written.
+/// An error from reading or writing a frame.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// Its length says that it is larger than allowed.
-    #[error("a frame of {bytes} bytes where {limit} are allowed")]
+    #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// What it says.
+        /// The declared length.
         bytes: usize,
-        /// What is allowed.
         limit: usize,
     },
-    /// In the middle of a frame or in front of one.
+    /// End of stream, within or between frames.
     #[error("the other end closed the connection")]
     Closed,
-    /// Nothing came, or nothing was taken, for so long.
-    #[error("nothing came for {0:?}")]
+    /// A read or write timed out.
+    #[error("timed out after {0:?}")]
     Slow(Duration),
-    /// The bytes say nothing that is known.
-    #[error("not understood: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(#[from] postcard::Error),
-    /// Any other error of the connection.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -63,7 +59,7 @@ pub(crate) async fn read_length(
     }
 }
 
-/// Reads what follows the length.
+/// Reads a frame's payload.
 pub(crate) async fn read_body(
     stream: &mut (impl AsyncRead + Unpin),
     bytes: usize,
@@ -73,10 +69,7 @@ pub(crate) async fn read_body(
     if body.len() == bytes { Ok(body) } else { Err(FrameError::Closed) }
 }
 
-/// Reads one frame and what it says, within `patience`.
-///
-/// # Errors
-/// Every [`FrameError`].
+/// Reads and decodes one frame, with a timeout.
 pub async fn hear<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     limit: usize,
@@ -86,10 +79,7 @@ pub async fn hear<T: DeserializeOwned>(
     Ok(postcard::from_bytes(&bytes.map_err(|_| FrameError::Slow(patience))??)?)
 }
 
-/// Writes a value as one frame, within `patience`.
-///
-/// # Errors
-/// [`FrameError::Slow`], [`FrameError::Io`].
+/// Encodes and writes a value as one frame, with a timeout.
 pub async fn say<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     value: &T,
@@ -101,7 +91,7 @@ pub async fn say<T: Serialize>(
     write(stream, &frame, patience).await
 }
 
-/// Writes bytes that are frames already, within `patience`.
+/// Writes already framed bytes, with a timeout.
 pub(crate) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     frames: &[u8],
@@ -121,7 +111,7 @@ fn set_length(frame: &mut [u8]) {
     }
 }
 
-/// Appends a frame of a number and bytes.
+/// Appends a frame that holds a request number and a payload.
 pub(crate) fn append_numbered(buffer: &mut Vec<u8>, number: u64, bytes: &[u8]) {
     buffer.extend_from_slice(&(bytes.len() as u32).saturating_add(8).to_le_bytes());
     buffer.extend_from_slice(&number.to_le_bytes());
@@ -133,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_length_alone_takes_no_memory_and_one_too_large_is_refused() {
+    async fn length_alone_allocates_nothing_and_oversize_is_rejected() {
         let mut huge: &[u8] = &[0xff, 0xff, 0xff, 0xff, 1, 2, 3];
         let refused = read(&mut huge, 1024).await;
         assert!(matches!(refused, Err(FrameError::TooLarge { limit: 1024, .. })));
@@ -145,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_said_is_heard() {
+    async fn frame_round_trips() {
         let (mut here, mut there) = tokio::io::duplex(64);
         let patience = Duration::from_secs(10);
         say(&mut here, &(7u8, "word"), patience).await.expect("written");

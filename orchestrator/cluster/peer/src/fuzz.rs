@@ -1,16 +1,16 @@
-//! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of machines that have proven nothing yet. None may panic.
+//! Fuzz entry points (`qemu-tests/fuzz`) for parsers of unauthenticated peer input. None may panic.
 
 use crate::announce::{foreign, open, seal_bytes};
 use crate::token_proof::{self, TokenKeys};
 
-/// A datagram: as it came, and as somebody with the token would have sealed it.
+/// Parses a datagram both as received and with a valid MAC appended.
 pub fn announcement(bytes: &[u8]) {
     let key = TokenKeys::new(b"token").announcement;
     let _ = foreign(bytes);
     let _ = open(&seal_bytes(bytes.to_vec(), &key), &key);
 }
 
-/// The first frame that a stranger sends on a connection.
+/// Parses the first frame from an unauthenticated peer.
 pub fn opening(bytes: &[u8]) {
     token_proof::read_opening(bytes);
 }

@@ -1,7 +1,7 @@
-//! `podium-meet/1`: what machines with the same token say to each other.
+//! Discovery and bootstrap protocol (`podium-meet/1`) between machines that share a token.
 //!
-//! Every machine keeps one session to each other that it knows an address of: it asks, the other answers (but see [`crate::large_cluster`]). So a machine is
-//! heard only by who can reach it, and a pair that hears each other can speak both ways.
+//! Every machine keeps one outbound request-response session to each peer with a known address (but see [`crate::large_cluster`]). A peer
+//! counts as reachable only through that session, so mutual reachability implies connectivity in both directions.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -21,34 +21,33 @@ use crate::peers::Shared;
 use crate::tls::{AuthenticatedStream, Protocol};
 use crate::token_proof::{ProofError, Side, exchange, printable};
 
-/// A hello of seven machines that tells the addresses of [`GOSSIP_MAX`] more has some 10 kB.
+/// Maximum frame size. A hello with seven peers that gossips [`GOSSIP_MAX`] more takes about 10 kB.
 pub(crate) const FRAME_BYTES: usize = 64 * 1024;
-/// Of so many other machines the addresses are told.
+/// Maximum number of peers whose addresses a hello gossips.
 pub(crate) const GOSSIP_MAX: usize = 64;
-/// A machine that knows another token is asked again after so long: somebody has to give it another config.
+/// Retry delay after a token mismatch, which needs a config change.
 const WRONG_TOKEN_WAIT: Duration = Duration::from_secs(30);
-/// An address that is this machine's own may be another's some day.
+/// Retry delay for this machine's own address, which may later be reassigned.
 const MYSELF_WAIT: Duration = Duration::from_secs(60);
-/// Of a refusal that is logged; it may repeat what the applicant calls itself.
+/// Maximum logged length of a rejection, which may quote the joining machine's self-reported name.
 const REASON_LETTERS_MAX: usize = 300;
-const UNVOUCHED: &str =
-    "does not prove this machine's cluster.voterToken: it has another, none, or an older version";
+const UNVOUCHED: &str = "does not prove this machine's cluster.voterToken: its token is different or missing, or it runs an older version";
 
-/// A hello with what only transport cares for.
+/// A hello with transport metadata.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HelloFrame {
     pub(crate) hello: Hello,
-    /// Random, per run of the program.
+    /// Random per process start.
     pub(crate) epoch: u64,
-    /// Counts the hellos of the run.
+    /// Sequence number within the epoch.
     pub(crate) count: u64,
-    /// Where the machine is to be found.
+    /// The sender's addresses.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Where it found others.
+    /// Gossiped peer addresses.
     pub(crate) known: Vec<(Fingerprint, Vec<SocketAddr>)>,
 }
 
-/// What is asked. A further version is a further variant.
+/// Each new version adds a variant.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     V1(RequestV1),
@@ -59,15 +58,14 @@ pub(crate) enum RequestV1 {
     Hello(Box<HelloFrame>),
     Propose(MemberSet),
     Join(MachineIdentity),
-    /// An operator's, see `operator`.
+    /// An operator's override of the initial members; see `operator`.
     Narrow(BTreeSet<Fingerprint>),
-    /// A [`RequestV1::Join`] of a machine that has the voters' token, with its voucher.
+    /// A [`RequestV1::Join`] with proof of the voter token.
     JoinToVote(MachineIdentity, [u8; 32]),
-    /// A [`RequestV1::Join`] of a machine that has a join token.
+    /// A [`RequestV1::Join`] signed with a join token.
     JoinByToken(MachineIdentity, TokenSignature),
 }
 
-/// What is answered.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     V1(ReplyV1),
@@ -81,59 +79,59 @@ pub(crate) enum ReplyV1 {
     Joined(Box<JoinResponse>),
 }
 
-/// A wish of this machine about another, for the session to it.
+/// A request to send over the session to a peer.
 pub(crate) enum Command {
     Propose(MemberSet, oneshot::Sender<Result<(), String>>),
     Join(MachineIdentity, oneshot::Sender<Result<JoinResponse, String>>),
 }
 
-/// How a session ended.
+/// The reason why a session ended.
 #[derive(Debug, thiserror::Error)]
 enum MeetError {
-    #[error("it does not answer: {0}")]
+    #[error("cannot connect to the peer: {0}")]
     Unreachable(std::io::Error),
-    #[error("it does not answer")]
+    #[error("timed out connecting to the peer")]
     Silent,
     #[error(transparent)]
     Proof(#[from] ProofError),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("it speaks for another key")]
+    #[error("the peer's claimed identity does not match its TLS key")]
     AnotherKey,
-    #[error("it answers something else")]
+    #[error("unexpected response from the peer")]
     Mismatch,
-    #[error("the cluster is too large for all to meet")]
+    #[error("the cluster is too large for full-mesh discovery")]
     Crowded,
 }
 
-/// What the other end of a session has proven.
+/// The credentials that a peer has proven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TrustLevel {
-    /// That it is a machine of the cluster, and not the token.
+    /// The key of a cluster machine, but not the cluster token.
     Key,
-    /// The token, and not that of the voters.
+    /// The cluster token, but not the voter token.
     Token,
     /// All tokens that this machine has.
     Whole,
 }
 
-/// What came of an address.
+/// The outcome of dialling an address.
 enum HandshakeOutcome {
-    /// There was a session.
+    /// A session was established and has ended.
     Session,
-    /// It is this machine.
+    /// The address belongs to this machine.
     Myself,
-    /// There is a session with its machine already.
+    /// A session to that peer already exists.
     Already,
 }
 
-/// Tries an address, and keeps the session with the machine there until it breaks.
+/// Dials an address and runs the session until it breaks.
 pub(crate) async fn dial(shared: Arc<Shared>, address: SocketAddr) {
     let (worked, wait) = match session(&shared, address).await {
         Ok(HandshakeOutcome::Session | HandshakeOutcome::Already) => (true, Duration::ZERO),
         Ok(HandshakeOutcome::Myself) => (true, MYSELF_WAIT),
         Err(error) => {
-            tracing::debug!(%address, %error, "no session");
+            tracing::debug!(%address, %error, "cannot establish a discovery session");
             let wrong = matches!(error, MeetError::Proof(ProofError::AnotherToken { .. }));
             (false, if wrong { WRONG_TOKEN_WAIT } else { Duration::ZERO })
         }
@@ -155,7 +153,7 @@ async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<HandshakeO
     if !shared.sessions.begin(key, commands) {
         return Ok(HandshakeOutcome::Already);
     }
-    tracing::debug!(%address, %key, "a session began");
+    tracing::debug!(%address, %key, "discovery session started");
     let ended = tokio::select! {
         ended = ask(shared, &mut secured, trust, wishes) => ended,
         () = shared.parted(&key) => Err(MeetError::Crowded),
@@ -163,14 +161,14 @@ async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<HandshakeO
     shared.sessions.end(&key);
     match ended {
         Err(error) => {
-            tracing::debug!(%address, %key, %error, "a session ended");
+            tracing::debug!(%address, %key, %error, "discovery session ended");
             Ok(HandshakeOutcome::Session)
         }
         Ok(never) => match never {},
     }
 }
 
-/// Proves the token both ways; a wrong one is named, unless a machine of the cluster has it.
+/// Runs mutual token authentication. Warns of a mismatch unless the peer's key belongs to a cluster machine.
 async fn prove(
     shared: &Shared,
     secured: &mut AuthenticatedStream,
@@ -217,14 +215,14 @@ async fn ask(
             () = sleep(shared.pace.hello) => None,
         };
         if let Some(Command::Join(machine, answer)) = wish {
-            // Or a worker's config would do to make a cluster that those meant to vote take for theirs.
+            // Otherwise a worker's config would suffice to create a rogue cluster that the intended voters would join.
             if trust != TrustLevel::Whole {
-                let _ = answer.send(Err(format!("the machine that was asked {UNVOUCHED}")));
+                let _ = answer.send(Err(format!("the contacted machine {UNVOUCHED}")));
                 continue;
             }
             let request = Request::V1(application(shared, machine));
             frame::say(&mut secured.stream, &request, patience).await?;
-            // A place takes some writes of the cluster.
+            // A join takes several store writes.
             let limit = patience.saturating_mul(4);
             let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, limit).await? {
                 Reply::V1(ReplyV1::Joined(joined)) => Ok(*joined),
@@ -233,7 +231,7 @@ async fn ask(
                     return Err(MeetError::Mismatch);
                 }
             };
-            // Nobody waits for it any more: it may be asked for again.
+            // The caller may have given up, and can retry.
             let _ = answer.send(answered);
         } else if let Some(Command::Propose(set, answer)) = wish {
             let request = Request::V1(RequestV1::Propose(set));
@@ -245,13 +243,13 @@ async fn ask(
                     return Err(MeetError::Mismatch);
                 }
             };
-            // Nobody waits for it any more: the hellos will tell as well.
+            // The caller may have given up. Hellos also carry the outcome.
             let _ = answer.send(answered);
         }
     }
 }
 
-/// Answers a machine; returns when it has gone. `identified` is called when it has proven the token.
+/// Serves a peer until it disconnects. Calls `identified` once the peer has proven the token.
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     mut secured: AuthenticatedStream,
@@ -260,11 +258,11 @@ pub(crate) async fn serve(
     let (key, remote) = (secured.fingerprint, secured.remote);
     let trust = match prove(shared, &mut secured, Side::Server).await {
         Ok(trust) => trust,
-        Err(error) => return tracing::debug!(%remote, %error, "a stranger was not met"),
+        Err(error) => return tracing::debug!(%remote, %error, "peer authentication failed"),
     };
     identified();
     if let Err(error) = answer(shared, &mut secured, trust).await {
-        tracing::debug!(%remote, %key, %error, "a session from elsewhere ended");
+        tracing::debug!(%remote, %key, %error, "inbound discovery session ended");
     }
 }
 
@@ -276,7 +274,7 @@ async fn answer(
     let (patience, key) = (shared.pace.patience, secured.fingerprint);
     let from = (key, secured.remote.ip());
     loop {
-        // The other end says hello every second.
+        // The peer sends a hello every second.
         let Request::V1(request) =
             frame::hear(&mut secured.stream, FRAME_BYTES, patience.saturating_mul(2)).await?;
         let reply = match request {
@@ -298,11 +296,11 @@ async fn answer(
                 admit(shared, from, machine, founding(shared, key, Some(voucher))).await?
             }
             RequestV1::JoinByToken(machine, signed) => {
-                let ticket = signed.ticket(key).ok_or("cluster.joinToken is not proven");
+                let ticket = signed.ticket(key).ok_or("the cluster.joinToken signature is invalid");
                 admit(shared, from, machine, ticket).await?
             }
             RequestV1::Narrow(_) | RequestV1::Propose(_) if trust != TrustLevel::Whole => {
-                ReplyV1::Refused(format!("who asks {UNVOUCHED}"))
+                ReplyV1::Refused(format!("the requester {UNVOUCHED}"))
             }
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
                 Ok(()) => ReplyV1::Accepted,
@@ -317,7 +315,7 @@ async fn answer(
     }
 }
 
-/// Takes the other end's hello. Who lacks the voters' token is heard as one that only joins, whatever its config expects.
+/// Records the peer's hello. A peer without the voter token is treated as join-only, regardless of its config.
 fn hear(
     shared: &Shared,
     (key, trust): (Fingerprint, TrustLevel),
@@ -336,7 +334,7 @@ fn hear(
     shared.hear(key, frame, asked).ok_or(MeetError::AnotherKey)
 }
 
-/// What this machine asks for a place with.
+/// Builds this machine's join request.
 fn application(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
     match (&shared.join_token, &shared.voter_token) {
         (Some(token), _) => RequestV1::JoinByToken(machine, token.sign(shared.me)),
@@ -345,7 +343,7 @@ fn application(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
     }
 }
 
-/// The ticket of the machine of `key`, which has proven the config's token.
+/// Returns the join credential of the machine `key`, which has proven the cluster token.
 fn founding(
     shared: &Shared,
     key: Fingerprint,
@@ -353,8 +351,8 @@ fn founding(
 ) -> Result<JoinCredential, &'static str> {
     let may_vote = match (&shared.voter_token, voucher) {
         (None, _) if shared.hello().hello.expect > 0 => true,
-        // A worker that was promoted: that it has no token does not say that the cluster has none.
-        (None, Some(_)) => return Err("the voter that was asked has no cluster.voterToken"),
+        // A promoted worker has no voter token, but the cluster may still use one.
+        (None, Some(_)) => return Err("the contacted voter has no cluster.voterToken"),
         (_, None) => false,
         (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
         (Some(_), Some(_)) => return Err("cluster.voterToken is not this cluster's"),
@@ -362,7 +360,7 @@ fn founding(
     Ok(JoinCredential::Founding { may_vote })
 }
 
-/// Asks for a place for the machine that has proven `key`, and speaks from `address`.
+/// Handles a join request from the machine authenticated as `key` at `address`.
 async fn admit(
     shared: &Shared,
     (key, address): (Fingerprint, IpAddr),
@@ -382,7 +380,7 @@ async fn admit(
         Err(reason) => {
             let said = reason.chars().filter(|letter| !letter.is_control());
             let said: String = said.take(REASON_LETTERS_MAX).collect();
-            shared.complaints.note(format!("{address} ({name}) gets no place: {said}"));
+            shared.complaints.note(format!("{address} ({name}) cannot join: {said}"));
             ReplyV1::Refused(reason)
         }
     })

@@ -1,4 +1,4 @@
-//! A machine's identity: one ECDSA P-256 key, made once, kept on its disk as PKCS#8.
+//! Machine identity key: one ECDSA P-256 key, generated once and stored as PKCS#8.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,13 +10,10 @@ use rustls::crypto::ring::sign::any_ecdsa_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 
-/// Why there is no identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The key could not be made.
-    #[error("make an identity key")]
+    #[error("cannot generate an identity key")]
     Make,
-    /// What was read is no key.
     #[error("not a P-256 key in PKCS#8")]
     Read(#[source] rustls::Error),
 }
@@ -29,37 +26,31 @@ pub struct NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a key: its PKCS#8 form, to be kept.
-    ///
-    /// # Errors
-    /// Without randomness.
+    /// Generates a key and returns its PKCS#8 encoding. Fails if no randomness is available.
     pub fn generate() -> Result<Vec<u8>, IdentityError> {
         let random = SystemRandom::new();
         let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random);
         made.map(|document| document.as_ref().to_vec()).map_err(|_| IdentityError::Make)
     }
 
-    /// Reads a key as [`NodeKey::generate`] made it.
-    ///
-    /// # Errors
-    /// When it is none.
+    /// Parses a key produced by [`NodeKey::generate`].
     pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, IdentityError> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pkcs8.to_vec()));
         let key = any_ecdsa_type(&der).map_err(IdentityError::Read)?;
-        let no_key = || IdentityError::Read(rustls::Error::General("it has no public half".into()));
+        let no_key =
+            || IdentityError::Read(rustls::Error::General("cannot derive the public key".into()));
         let public = key.public_key().ok_or_else(no_key)?.to_vec();
         let fingerprint = Fingerprint::of(&public);
         let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key));
         Ok(Self { certified, fingerprint })
     }
 
-    /// The public half: SubjectPublicKeyInfo in DER.
+    /// Returns the public key (SubjectPublicKeyInfo, DER).
     #[must_use]
     pub fn public(&self) -> &[u8] {
         self.certified.cert.first().map(AsRef::as_ref).unwrap_or_default()
     }
 
-    /// The public half's name.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
@@ -81,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_the_same_after_it_was_kept() {
+    fn key_round_trips_through_pkcs8() {
         let kept = NodeKey::generate().expect("a key");
         let (one, two) = (NodeKey::from_pkcs8(&kept), NodeKey::from_pkcs8(&kept));
         let (one, two) = (one.expect("a key"), two.expect("a key"));

@@ -1,7 +1,7 @@
-//! What a machine shows to get a place in a cluster.
+//! Join credentials (the counterpart of kubeadm bootstrap tokens).
 //!
-//! A join token is a signing key, of which the cluster knows the public half. What is signed with it names one machine's key, so it is
-//! nothing for whoever else sees it, a false voter too. Whether a token still counts is the cluster's to say.
+//! A join token is a signing key whose public key the cluster stores. A signature is bound to one machine's key, so it is useless to any
+//! observer, including a rogue voter. The cluster decides whether a token is still valid.
 
 use std::net::IpAddr;
 
@@ -10,34 +10,33 @@ use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-/// A machine that wants a place, and has proven its key.
+/// A machine that requests to join and has proven its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningMachine {
-    /// Who it says it is.
+    /// Self-reported identity.
     pub machine: MachineIdentity,
-    /// Where it speaks from.
+    /// Source address.
     pub address: IpAddr,
-    /// What it has proven besides.
+    /// The verified join credential.
     pub ticket: JoinCredential,
 }
 
-/// Which token a machine has proven.
+/// The token that a machine has proven.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinCredential {
-    /// The config's.
+    /// The cluster token from the config.
     Founding {
-        /// And that of the voters, or there is none.
+        /// Whether the machine also proved the voter token, or none is configured.
         may_vote: bool,
     },
-    /// The join token with this public half.
+    /// The join token with this public key.
     Token(Vec<u8>),
 }
 
-/// A join token.
 #[derive(Debug)]
 pub struct JoinToken(Ed25519KeyPair);
 
-/// That the machine of one key has a join token.
+/// Proof that the machine with a given key has a join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TokenSignature {
     pub(crate) public_key: Vec<u8>,
@@ -45,10 +44,10 @@ pub(crate) struct TokenSignature {
 }
 
 impl JoinToken {
-    /// From the secret that a config has.
+    /// Derives the key pair from the secret in a machine config.
     ///
     /// # Panics
-    /// Never: any 32 bytes are a key.
+    /// Never: any 32 bytes are a valid seed.
     #[must_use]
     pub fn new(secret: &[u8]) -> Self {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
@@ -56,7 +55,7 @@ impl JoinToken {
         Self(Ed25519KeyPair::from_seed_unchecked(seed.as_ref()).expect("SHA-256 has 32 bytes"))
     }
 
-    /// What the cluster knows of it.
+    /// Returns the public key, which the cluster stores.
     #[must_use]
     pub fn public(&self) -> &[u8] {
         self.0.public_key().as_ref()
@@ -69,7 +68,7 @@ impl JoinToken {
 }
 
 impl TokenSignature {
-    /// The ticket, if this was signed for the machine of that key.
+    /// Returns the join credential if the signature is valid for this machine key.
     pub(crate) fn ticket(self, key: Fingerprint) -> Option<JoinCredential> {
         let signer = UnparsedPublicKey::new(&ED25519, &self.public_key);
         signer.verify(&statement(key), &self.signature).ok()?;
@@ -86,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_seen_a_token_proven_or_knows_its_public_half_cannot_join_by_it() {
+    fn observed_signature_or_public_key_does_not_allow_join() {
         let (token, machine) = (JoinToken::new(b"secret"), Fingerprint([1; 32]));
         let signed = token.sign(machine);
         assert_eq!(

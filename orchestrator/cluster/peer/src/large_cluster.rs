@@ -1,7 +1,7 @@
-//! A cluster that is too large for each machine to greet each.
+//! Large-cluster mode of peer discovery, for clusters too large for a full mesh of hellos.
 //!
-//! Then only the members of the store meet each other, announce themselves, and are gossiped about; a machine that comes finds them
-//! as before. Where the others are, the cluster's state says.
+//! Only Raft members keep discovery sessions, announce themselves and appear in gossip. New machines find them as usual. The addresses of
+//! other machines come from the cluster state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use podium_bootstrap::Fingerprint;
 
 use crate::peers::Shared;
 
-/// The machines of such a cluster.
+/// The machines of a large cluster.
 #[derive(Debug, Default)]
 pub struct LargeCluster {
     voters: BTreeSet<Fingerprint>,
@@ -19,7 +19,7 @@ pub struct LargeCluster {
 }
 
 impl LargeCluster {
-    /// Up to so many machines are no crowd: as many as a hello tells of.
+    /// The largest cluster that still uses a full mesh: the number of peers that one hello can gossip.
     pub const LEAST: usize = crate::handshake::GOSSIP_MAX;
 
     /// Adds the machine with this key (SubjectPublicKeyInfo, DER).
@@ -32,20 +32,20 @@ impl LargeCluster {
     }
 }
 
-/// Who matters to the meeting of machines.
+/// The machines that take part in discovery.
 pub(crate) struct DiscoveryScope {
     me: Fingerprint,
-    /// None for everybody.
+    /// `None` means all machines.
     members: Option<BTreeSet<Fingerprint>>,
 }
 
 impl DiscoveryScope {
-    /// Whether its addresses are kept and told.
+    /// Whether the machine's addresses are stored and gossiped.
     pub(crate) fn has(&self, key: &Fingerprint) -> bool {
         self.members.as_ref().is_none_or(|members| members.contains(key))
     }
 
-    /// Whether this machine keeps a session to it.
+    /// Whether this machine keeps a discovery session to the peer.
     pub(crate) fn meets(&self, key: &Fingerprint) -> bool {
         self.has(&self.me) && self.has(key)
     }
@@ -60,16 +60,16 @@ impl Shared {
         DiscoveryScope { me: self.me, members }
     }
 
-    /// Returns when this machine keeps no session to that one any more.
+    /// Resolves when this machine should no longer keep a session to the peer.
     pub(crate) async fn parted(&self, key: &Fingerprint) {
         let mut crowd = self.crowd.subscribe();
         while self.circle().meets(key) {
-            // The sender is in what is borrowed.
+            // Cannot fail, because `self` owns the sender.
             let _ = crowd.changed().await;
         }
     }
 
-    /// Where a machine may be reached, the best first.
+    /// Returns a machine's addresses, best first.
     pub(crate) fn whereabouts(&self, key: &Fingerprint) -> Vec<SocketAddr> {
         let mut found = self.book().of(key);
         let crowd = self.crowd.borrow();
@@ -82,7 +82,7 @@ impl Shared {
         found
     }
 
-    /// Whether a machine of the cluster may connect from there.
+    /// Whether this source address may belong to a machine of the cluster.
     pub(crate) fn expects(&self, address: IpAddr) -> bool {
         let is_listed =
             |crowd: &LargeCluster| crowd.all_addresses.contains(&address.to_canonical());
@@ -90,7 +90,7 @@ impl Shared {
         is_listed || self.book().expects(address)
     }
 
-    /// Machines and where they were seen: for others, and for the next run.
+    /// Returns peer addresses, for gossip and for the next run.
     pub(crate) fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         let (circle, mut known) = (self.circle(), self.book().known());
         known.retain(|key, _| circle.has(key));

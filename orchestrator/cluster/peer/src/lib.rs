@@ -1,30 +1,31 @@
-//! How machines find each other, prove who they are, and speak.
+//! Peer discovery, mutual TLS authentication and transport between machines (the counterpart of etcd's peer transport).
 //!
 //! ```text
-//!  discover ── announcements (multicast, sealed with the token) ──┐
-//!  listed addresses, gossip, addresses of the last run ───────────┴─► book: whom to try where
+//!  multicast announcements, authenticated with the token ─────────┐
+//!  configured addresses, gossip, addresses from the last run ─────┴─► address book
 //!                                                                      │
-//!  TCP 6444, TLS 1.3, both sides show their identity key               ▼
-//!   ├─ podium-meet/1    token proven both ways, hellos, proposals ── meet ──► what the others say
-//!   ├─ podium-store/1   members only, by pinned key ── link ──► the store's Transport
-//!   ├─ podium-node/1    nodes only: what a node and a voter say to each other
-//!   ├─ podium-trunk/1   nodes only: that and the beats of a worker, on one connection
-//!   ├─ podium-streams/1 nodes only: one stream of a pod each
-//!   └─ podium-beat/1    nodes only: that a node lives
+//!  TCP 6444, TLS 1.3, both sides present their identity key            ▼
+//!   ├─ podium-meet/1    mutual token proof, hellos, bootstrap proposals
+//!   ├─ podium-store/1   members only, by pinned key: the store's Transport
+//!   ├─ podium-node/1    nodes only: messages between a node and a voter
+//!   ├─ podium-trunk/1   nodes only: a worker's node sessions and heartbeats, multiplexed
+//!   ├─ podium-streams/1 nodes only: one pod stream per connection
+//!   └─ podium-beat/1    nodes only: heartbeats
 //!
-//!  TCP 6445, on a machine that is in no cluster: podium-setup/1, for whoever knows its fingerprint ── setup
+//!  TCP 6445, on a machine that is not in a cluster: podium-setup/1, for clients that know its fingerprint
 //! ```
 //!
-//! - An identity is a key. TLS carries it raw (RFC 7250): there are no certificates, so no dates and no names that could be
-//!   wrong. Who a member is stands in the store's membership, who a stranger is does not matter: the token does.
-//! - The token is never sent. Both ends of a `podium-meet/1` session prove it by a MAC over what only this TLS session
-//!   knows (RFC 8446, 7.5) and both keys, so that a relay in the middle proves nothing.
-//! - Machines of one cluster meet by their keys too, so that its token can be changed on one after the other. To be met is not to be let in.
-//! - A machine with the voters' token forms a cluster only with those that prove it too, and joins only through them.
-//! - Addresses are hints, from wherever they come. A connection counts only after the key on the other end was seen.
-//! - Everything that comes from another machine has a limit in size and in time, and strangers a limit in number.
+//! - An identity is a raw public key (RFC 7250), so there are no certificate dates or names that could be wrong. The Raft membership
+//!   identifies members. Unknown peers are authenticated by the token.
+//! - The token is never sent. Both ends of a `podium-meet/1` session prove it with a MAC over the TLS exporter value (RFC 8446, 7.5) and
+//!   both keys, which defeats a relay.
+//! - Machines of one cluster also authenticate by key, so the token can be changed one machine at a time. A discovery session does not
+//!   imply permission to join.
+//! - A machine with the voter token bootstraps only with, and joins only through, machines that prove it too.
+//! - Addresses from any source are hints. A connection is trusted only after the remote key is verified.
+//! - All peer input has size and time limits, and the number of unauthenticated connections is bounded.
 //!
-//! Deliberately elsewhere: what to say and what follows from what is heard (`podium_bootstrap`), the disk, the store.
+//! Bootstrap decisions (`podium_bootstrap`), the disk and the store are outside this crate.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -60,5 +61,5 @@ pub use pinned_keys::PinnedKeys;
 pub use timeouts::PeerTimeouts;
 pub use tls::{Protocol, Session};
 
-/// Where machines speak to each other: TCP, and UDP for announcements.
+/// The peer port: TCP for sessions and UDP for announcements.
 pub const PORT: u16 = 6444;

@@ -1,8 +1,7 @@
-//! Accepting connections: strangers get little, and little time.
+//! Peer listener, with connection and time limits for unauthenticated clients.
 //!
-//! Whoever connects is a stranger until it has proven the token, or that it is a machine of the cluster. A machine that comes back
-//! must get in whatever strangers do: the newest stranger displaces the oldest of the address that has the most, and addresses where
-//! machines of this cluster were found have places of their own.
+//! A client is unauthenticated until it proves the token or the key of a cluster machine. Such clients must never lock out a returning
+//! machine: a new connection evicts the oldest one from the address with the most, and known cluster addresses have a separate pool.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,40 +21,40 @@ use crate::peers::Shared;
 use crate::tls::{AuthenticatedStream, Protocol};
 use crate::{handshake, store_transport};
 
-/// Connections whose other end has not proven anything yet: each costs a TLS handshake's memory, some 40 kB.
+/// Limits on unauthenticated connections. Each costs about 40 kB for the TLS handshake.
 const STRANGERS: QuotaLimits = QuotaLimits { all: 64, each: 16 };
-/// The same from addresses where machines of the cluster were found. One that starts opens some five at a time.
+/// Limits on unauthenticated connections from known cluster addresses. A starting machine opens about five at once.
 const EXPECTED: QuotaLimits = QuotaLimits { all: 256, each: 16 };
-/// Connections of machines of this cluster; one that was taken over must leave room for the others. A voter may carry the logs of
-/// all pods here.
+/// Limits on connections from cluster machines, so that a compromised one cannot starve the rest. A voter may stream the logs of all local
+/// pods.
 const KNOWN: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// Those of the store's members have places of their own, which no number of workers takes.
+/// A separate pool for Raft members, which workers cannot exhaust.
 const MEMBERS: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// So have the trunks of workers, one for each, and half of the node's descriptors. One that is replaced may linger here.
+/// A separate pool for multiplexed worker connections, sized at half the node's file descriptors. Each worker has one, but a replaced one
+/// may linger.
 const TRUNKS: QuotaLimits = QuotaLimits { all: 32_768, each: 8 };
-/// When thousands of machines come at once, the next is let in when one of so many has proven itself: else each would displace
-/// another, and none get in. The rest wait in the kernel…
+/// Maximum concurrent handshakes from known addresses. Otherwise thousands of simultaneous connections would evict each other and none
+/// would finish. The rest wait in the kernel backlog.
 const HANDSHAKES: usize = EXPECTED.all / 2;
-/// …but for no longer than this each, so that those who never finish keep nobody out.
+/// Maximum wait for a handshake slot, so that stalled handshakes cannot block others.
 const HANDSHAKE_WAIT: Duration = Duration::from_millis(20);
-/// After an error of accept: for a connection that was closed to be gone.
+/// Delay after an accept error, to let an evicted connection close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Connections that wait to be accepted; the kernel takes no more than `somaxconn` allows.
+/// Listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 1024;
-/// The most bytes of a TCP segment between machines: with its headers the least MTU of IPv6. So what keeps the cluster together does
-/// not stall where large packets vanish, and can tell of that.
+/// TCP MSS between machines, sized for the minimum IPv6 MTU. Control traffic thus survives MTU black holes and can report them.
 pub(crate) const SEGMENT_BYTES: u32 = 1220;
 
 type Closer = oneshot::Sender<Infallible>;
 
-/// A connection whose other end has proven nothing yet.
+/// An unauthenticated connection.
 struct PendingConnection {
     place: ConnectionSlot<Closer>,
-    /// Ends when it has to make room.
+    /// Resolves when the connection is evicted.
     displaced: oneshot::Receiver<Infallible>,
 }
 
-/// Who may be connected.
+/// The listener's connection limits.
 struct ConnectionLimits {
     strangers: UnauthenticatedPool<Closer>,
     expected: UnauthenticatedPool<Closer>,
@@ -63,7 +62,7 @@ struct ConnectionLimits {
     handshakes: Arc<Semaphore>,
 }
 
-/// The places of those who have shown a key.
+/// Connection pools for clients that have presented a key.
 #[derive(Clone)]
 struct AuthenticatedSlots {
     members: Quota<Fingerprint>,
@@ -95,29 +94,26 @@ impl ConnectionLimits {
         }
     }
 
-    /// For one who is expected: see [`HANDSHAKES`].
+    /// Waits for a handshake slot for a known address: see [`HANDSHAKES`].
     async fn turn(&self) -> Option<OwnedSemaphorePermit> {
         timeout(HANDSHAKE_WAIT, Arc::clone(&self.handshakes).acquire_owned()).await.ok()?.ok()
     }
 
-    /// Lets one more in.
+    /// Admits a new unauthenticated connection.
     fn enter(&self, address: IpAddr, expected: bool) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
         let those = if expected { &self.expected } else { &self.strangers };
         PendingConnection { place: those.enter(address, closer), displaced }
     }
 
-    /// Frees a descriptor, if there is one to be had.
+    /// Evicts an unauthenticated connection, if there is one, to free a file descriptor.
     fn make_room(&self) -> bool {
         self.strangers.close_one() || self.expected.close_one()
     }
 }
 
-/// Listens at an address. One that is unspecified stands for all of both families, where the kernel has both; clients of IPv4 then
-/// seem to have addresses of IPv6, of which [`IpAddr::to_canonical`] makes their own.
-///
-/// # Errors
-/// The port is taken, mostly.
+/// Binds a listener. An unspecified address binds dual-stack if the kernel supports it. IPv4 clients then have IPv4-mapped addresses, which
+/// [`IpAddr::to_canonical`] converts back.
 pub fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
     let both = address.ip().is_unspecified().then(|| Socket::new(Domain::IPV6, Type::STREAM, None));
     let socket = match both {
@@ -135,7 +131,7 @@ pub fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts for ever; the connections end with it.
+/// Runs the accept loop. Dropping the future closes all connections.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
     let doorstep = ConnectionLimits::new();
     let mut tasks = JoinSet::new();
@@ -153,9 +149,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
                 );
             }
             Err(error) => {
-                shared
-                    .complaints
-                    .note(format!("cannot accept a connection of another machine: {error}"));
+                shared.complaints.note(format!("cannot accept a peer connection: {error}"));
                 doorstep.make_room();
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -173,7 +167,7 @@ async fn connection(
     known: &AuthenticatedSlots,
 ) {
     let kept = OnceLock::new();
-    // Who has proven something does not have to make room any more.
+    // An authenticated connection is no longer evictable.
     let identified = || {
         let _ = kept.set(place.leave());
         drop(turn);
@@ -181,11 +175,11 @@ async fn connection(
     tokio::select! {
         () = serve(shared, stream, known, identified) => {}
         // Nothing is ever sent.
-        _ = displaced => tracing::debug!("a stranger made room for others"),
+        _ = displaced => tracing::debug!("evicted an unauthenticated connection"),
     }
 }
 
-/// Finds out who is there, and serves them what they may have. `identified` is called when they are no stranger any more.
+/// Authenticates the peer and serves its protocol if permitted. Calls `identified` once the peer is authenticated.
 async fn serve(
     shared: &Arc<Shared>,
     stream: TcpStream,
@@ -198,14 +192,14 @@ async fn serve(
     let secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
         Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
-        Err(_) => return tracing::debug!(%remote, "a handshake took too long"),
+        Err(_) => return tracing::debug!(%remote, "a handshake timed out"),
     };
     let Some(_share) = known.places(shared, &secured).take(secured.fingerprint, 1) else {
         let (ip, key) = (remote.ip(), secured.fingerprint);
-        let text = format!("{ip} (key {key}): too many connections of machines, some are refused");
+        let text = format!("{ip} (key {key}): too many peer connections, rejecting new ones");
         return shared.complaints.note(text);
     };
-    // What few connections need is in boxes: a voter has this future once for each worker.
+    // Box the rarely used futures, because a voter holds this future once per worker.
     match secured.protocol {
         Protocol::Meet => Box::pin(handshake::serve(shared, secured, identified)).await,
         Protocol::Store => Box::pin(store_transport::serve(shared, secured, identified)).await,
@@ -234,7 +228,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn strangers_that_hold_everything_keep_no_machine_out() {
+    async fn unauthenticated_flood_does_not_lock_out_machines() {
         let doorstep = ConnectionLimits::new();
         let address = |network: u8, host: u8| IpAddr::from([10, 0, network, host]);
         let flood = |network: u8| (0..=255).map(move |host| (network, host));
@@ -253,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listener_for_all_addresses_is_reached_by_both_families() {
+    async fn wildcard_listener_is_dual_stack() {
         let listener = bind(SocketAddr::from(([0; 4], 0))).expect("a port");
         let port = listener.local_addr().expect("an address").port();
         for address in [IpAddr::from([127, 0, 0, 1]), Ipv6Addr::LOCALHOST.into()] {
@@ -264,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_known_does_not_make_room() {
+    async fn authenticated_connection_is_not_evicted() {
         let doorstep = ConnectionLimits::new();
         let address = IpAddr::from([10, 0, 0, 1]);
         let PendingConnection { place, mut displaced } = doorstep.enter(address, false);

@@ -1,7 +1,7 @@
-//! Sessions with a machine that cannot be a node yet: it has no config, or cannot open its disk.
+//! Maintenance-mode sessions with a machine that has no config or cannot unlock its disk.
 //!
-//! Such a machine has no secret to prove and knows nobody. It makes a key, and shows the key's fingerprint on its console: who has read
-//! it there knows whom they tell their secrets. What is said is `podium_init::maintenance`'s.
+//! Such a machine has no shared secret and trusts no key. It generates a key and prints the fingerprint on its console, so that an operator
+//! can authenticate it before sending secrets. `podium_init::maintenance` defines the messages.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,18 +18,18 @@ use crate::frame::{self, FrameError};
 use crate::identity::NodeKey;
 use crate::tls::{Protocol, Session, Tls};
 
-/// Where such a machine listens (TCP), and to where it calls out (UDP).
+/// The maintenance port: TCP for sessions and UDP for the machine's announcements.
 pub const PORT: u16 = 6445;
-/// How long the other end may take for a handshake or a frame.
+/// Timeout for a handshake or a frame.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// For an image over a bad line, and for a machine that fetches one before it answers.
+/// Timeout for sending an image over a slow link, or for a machine that downloads one before responding.
 pub const LONG_PATIENCE: Duration = Duration::from_secs(600);
-/// A machine with hundreds of disks describes itself in less.
+/// Maximum response size, enough to describe hundreds of disks.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// 128 bits: nobody finds a second key for them, and a person can copy them from a screen.
+/// Displayed fingerprint length. 128 bits resist second-preimage attacks and can be copied from a screen.
 const SHOWN_BYTES: usize = 16;
 
-/// One end of such sessions, with a key that lives as long as it does.
+/// An endpoint for maintenance sessions, with an ephemeral key.
 #[derive(Clone)]
 pub struct MaintenanceEndpoint {
     tls: Tls,
@@ -37,10 +37,7 @@ pub struct MaintenanceEndpoint {
 }
 
 impl MaintenanceEndpoint {
-    /// With a new key.
-    ///
-    /// # Errors
-    /// There is no randomness.
+    /// Creates an endpoint with a new key. Fails if no randomness is available.
     pub fn new() -> io::Result<Self> {
         let key = NodeKey::generate().and_then(|pkcs8| NodeKey::from_pkcs8(&pkcs8));
         let key = key.map_err(io::Error::other)?;
@@ -48,66 +45,57 @@ impl MaintenanceEndpoint {
         Ok(Self { tls, key: key.fingerprint() })
     }
 
-    /// What the other end will see.
+    /// Returns this endpoint's key fingerprint for display.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         shown(self.key)
     }
 
-    /// The machine's side of a connection.
-    ///
-    /// # Errors
-    /// The other end is slow, or speaks something else.
+    /// Accepts a connection on the machine. Fails on a timeout or a different protocol.
     pub async fn accept(&self, stream: TcpStream, remote: SocketAddr) -> io::Result<Session> {
         let secured = timeout(PATIENCE, self.tls.accept(stream, remote)).await??;
         if secured.protocol != Protocol::Setup {
-            return Err(io::Error::other("it takes this machine for a node"));
+            return Err(io::Error::other(
+                "the client requested a node protocol, but this machine is in maintenance mode",
+            ));
         }
         Ok(secured.into())
     }
 
-    /// A session with whoever is there; [`shown`] of the session's fingerprint says who.
-    ///
-    /// # Errors
-    /// Nobody waits there.
+    /// Connects without verifying the machine. Pass the session's fingerprint to [`shown`] to identify it.
     pub async fn meet(&self, address: SocketAddr) -> io::Result<Session> {
         Ok(timeout(PATIENCE, self.tls.connect(address, Protocol::Setup)).await??.into())
     }
 
-    /// A session with the machine of this fingerprint.
-    ///
-    /// # Errors
-    /// Nobody waits there, or another machine.
+    /// Connects and verifies the machine's fingerprint.
     pub async fn reach(&self, address: SocketAddr, fingerprint: &str) -> io::Result<Session> {
         let session = self.meet(address).await?;
         let found = shown(session.fingerprint);
         if !is_same(fingerprint, &found) {
             return Err(io::Error::other(format!(
-                "the machine at {address} has the fingerprint {found}, not {fingerprint}: it has rebooted, or is another"
+                "the machine at {address} has the fingerprint {found}, not {fingerprint}: it has rebooted, or is a \
+                 different machine"
             )));
         }
         Ok(session)
     }
 }
 
-/// The whole of a session: a question, these bytes behind it, and the answer.
-///
-/// # Errors
-/// There is no answer.
+/// Runs a whole session: sends a request followed by the payload, and reads the response.
 pub async fn ask<A: DeserializeOwned>(
     mut session: Session,
     question: &impl Serialize,
     bytes: &[u8],
 ) -> Result<A, FrameError> {
     frame::say(&mut session.stream, question, PATIENCE).await?;
-    // Who refuses them has said why, and reads no more.
+    // A machine that rejects the payload sends its reason and stops reading.
     let _ = frame::write(&mut session.stream, bytes, LONG_PATIENCE).await;
     let answer = frame::hear(&mut session.stream, ANSWER_BYTES_MAX, LONG_PATIENCE).await;
     let _ = timeout(PATIENCE, session.stream.shutdown()).await;
     answer
 }
 
-/// A fingerprint as people compare it: `1a2b-3c4d-…`.
+/// Formats a fingerprint for display: `1a2b-3c4d-…`.
 #[must_use]
 pub fn shown(key: Fingerprint) -> String {
     let pairs = key.0.chunks(2).take(SHOWN_BYTES / 2);
@@ -115,7 +103,7 @@ pub fn shown(key: Fingerprint) -> String {
     groups.collect::<Vec<String>>().join("-")
 }
 
-/// Whether somebody has typed this fingerprint, with its dashes or without.
+/// Compares a typed fingerprint, ignoring dashes and case.
 #[must_use]
 pub fn is_same(typed: &str, shown: &str) -> bool {
     typed.replace('-', "").eq_ignore_ascii_case(&shown.replace('-', ""))
@@ -128,7 +116,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_machine_of_the_fingerprint_is_reached() {
+    async fn connect_requires_matching_fingerprint() {
         let [machine, helper] =
             [MaintenanceEndpoint::new(), MaintenanceEndpoint::new()].map(|end| end.expect("a key"));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -1,7 +1,7 @@
-//! What an operator asks of machines that are in no cluster yet.
+//! Operator client for bootstrap requests to machines that are not in a cluster yet.
 //!
-//! Whoever has the token may, and the voters' if the machines have it: it is what proves to a machine that another belongs to its cluster, and there is nobody yet who
-//! could know an administrator. The operator's end has a key of its own for the occasion, which nobody remembers.
+//! No administrator identity exists yet, so the operator authenticates like a peer: with the cluster token, plus the voter token if the
+//! machines have one. The client uses an ephemeral key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,68 +16,43 @@ use crate::timeouts::PeerTimeouts;
 use crate::tls::{AuthenticatedStream, Protocol, Tls};
 use crate::token_proof::{ProofError, Side, TokenKeys, VoterToken, exchange};
 
-/// What the operator is called in the machines' logs.
+/// The operator's name in the machines' logs.
 const NAME: &str = "operator";
 
-/// Why machines were not told.
+/// An error from an operator's bootstrap request.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
-    /// There is no randomness, mostly.
-    #[error("make a key")]
+    #[error("cannot generate a key")]
     Key(#[from] IdentityError),
-    /// TLS could not be set up.
-    #[error("set up TLS")]
+    #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
-    /// Nobody listens there.
     #[error("{address} does not answer")]
     Unreachable {
-        /// Where.
         address: SocketAddr,
-        /// What the kernel said; nothing if nobody said anything.
+        /// The connection error, or `None` after a timeout.
         #[source]
         source: Option<std::io::Error>,
     },
-    /// It belongs to another cluster.
+    /// The machine belongs to another cluster.
     #[error("{address} ({name}) has another token")]
     AnotherToken {
-        /// Where.
         address: SocketAddr,
-        /// What it is called, as it says.
+        /// The machine's self-reported name.
         name: String,
     },
-    /// The conversation broke off.
-    #[error("{address} ended the conversation")]
+    #[error("the connection to {address} failed")]
     Broken {
-        /// Where.
         address: SocketAddr,
-        /// How.
         #[source]
         source: FrameError,
     },
-    /// Two addresses lead to one machine.
     #[error("{first} and {second} are one machine ({name})")]
-    Same {
-        /// One.
-        first: SocketAddr,
-        /// The other.
-        second: SocketAddr,
-        /// What it is called.
-        name: String,
-    },
-    /// A machine does not do it. Those before it were told, and wait for it until they are told otherwise.
+    Same { first: SocketAddr, second: SocketAddr, name: String },
+    /// A machine rejected the request. Machines that already accepted it keep waiting for this one until they get a new request.
     #[error("{name}: {reason}")]
-    Refused {
-        /// Which.
-        name: String,
-        /// Its words.
-        reason: String,
-    },
-    /// It speaks another language.
-    #[error("{address} answers something else")]
-    Mismatch {
-        /// Where.
-        address: SocketAddr,
-    },
+    Refused { name: String, reason: String },
+    #[error("unexpected response from {address}")]
+    Mismatch { address: SocketAddr },
 }
 
 struct ConnectedMachine {
@@ -86,11 +61,11 @@ struct ConnectedMachine {
     session: AuthenticatedStream,
 }
 
-/// Has exactly the machines at these addresses form a cluster, though their config expects more; gives their names. The
-/// cluster is not formed yet when this returns: the machines do that by themselves, if they see each other.
+/// Instructs exactly the machines at these addresses to bootstrap a cluster, although their config expects more. Returns their names.
+/// Bootstrap completes asynchronously once they can reach each other.
 ///
 /// # Errors
-/// The first thing that went wrong. Nobody is told anything before all have answered.
+/// Returns the first error. No request is sent until all machines have responded.
 pub async fn form(
     token: &[u8],
     voter_token: Option<&[u8]>,

@@ -1,4 +1,4 @@
-//! All of it together: what a program starts, says and hears.
+//! Peer transport entry point: starts the listener, discovery and dialler, and exposes hellos and sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,82 +31,79 @@ use crate::token_proof::{TokenKeys, VoterToken};
 use crate::warnings::RateLimitedWarnings;
 use crate::{discover, listen};
 
-/// What a machine needs to speak to others.
+/// Peer transport configuration.
 pub struct Config {
-    /// Its identity.
+    /// This machine's identity key.
     pub key: NodeKey,
     /// The cluster's token.
     pub token: Vec<u8>,
-    /// That of its voters. A machine that has it lets only those vote that have it too.
+    /// The voter token. If set, only machines that also have it may vote.
     pub voter_token: Option<Vec<u8>>,
-    /// What it asks for a place with, instead of these two.
+    /// A token to join with, instead of the cluster and voter tokens.
     pub join_token: Option<Vec<u8>>,
-    /// Where to listen. The port is also where others are expected to.
+    /// Listen address. Peers are assumed to use the same port.
     pub listen: SocketAddr,
-    /// This machine's addresses, to be told to others; see [`Peers::set_addresses`].
+    /// Addresses to advertise; see [`Peers::set_addresses`].
     pub addresses: Vec<IpAddr>,
     /// Addresses of other machines, from the config.
     pub listed: Vec<SocketAddr>,
-    /// Addresses where other machines once were.
+    /// Previously seen peer addresses.
     pub hints: Vec<SocketAddr>,
-    /// Whether machines are looked for by multicast.
+    /// Whether to use multicast discovery.
     pub multicast: bool,
-    /// How fast.
+    /// Timeouts and intervals.
     pub pace: PeerTimeouts,
-    /// The monotonic clock, which [`ReceivedHello::at`] is of.
+    /// The monotonic clock used for [`ReceivedHello::at`].
     pub clock: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// The first hello.
     pub hello: Hello,
 }
 
-/// What other machines may ask for.
+/// Handlers for peer requests.
 pub trait Services: Send + Sync {
-    /// A machine that has proven the token proposes the first members of a cluster. `Ok`: they are accepted, durably.
+    /// Handles a token-authenticated proposal of initial members. `Ok` means that it was durably accepted.
     fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Somebody who has proven the token says that exactly these machines, this one among them, shall form a cluster.
+    /// Handles a token-authenticated request to bootstrap with exactly these machines, including this one.
     fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>>;
 
-    /// A machine wants a place in the cluster. `Err` says why it gets none.
+    /// Handles a join request. `Err` gives the reason for rejection.
     fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
-    /// A message of a member of the store; `None` while there is no store here.
+    /// Handles a store message from a member. Returns `None` while there is no local store.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
 
-    /// The answer to a machine of the cluster that takes itself for a member of the store, and is none.
+    /// Builds the rejection for a cluster machine that acts as a Raft member but is not one.
     fn turn_away(&self, message: Message) -> Message;
 
-    /// Whether this key is that of a node of the cluster.
+    /// Whether this key belongs to a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
 
-    /// Whether this is the name of a voter's key.
+    /// Whether this fingerprint belongs to a voter.
     fn votes(&self, key: Fingerprint) -> bool;
 
-    /// Serves a session of a node that is known; returns when it is over.
+    /// Serves a known node's session until it closes.
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()>;
 }
 
-/// Why a machine cannot speak to others.
+/// An error from starting the peer transport.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// TLS could not be set up.
-    #[error("set up TLS")]
+    #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
-    /// The port is taken, mostly.
-    #[error("listen to other machines at {address}")]
+    /// Usually, the port is in use.
+    #[error("cannot listen for peers on {address}")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// What the kernel said.
         #[source]
         source: io::Error,
     },
-    /// No epoch.
-    #[error("get a random number")]
+    /// The hello epoch could not be generated.
+    #[error("cannot generate a random number")]
     Random(#[from] getrandom::Error),
 }
 
-/// The hello that is said now.
+/// The currently published hello.
 pub(crate) struct CurrentHello {
     hello: Hello,
     count: u64,
@@ -121,7 +118,7 @@ impl Sessions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `false` if there is one already.
+    /// Registers a session. Returns `false` if one already exists.
     pub(crate) fn begin(&self, key: Fingerprint, commands: mpsc::Sender<Command>) -> bool {
         let mut sessions = self.lock();
         if sessions.contains_key(&key) {
@@ -140,10 +137,10 @@ impl Sessions {
     }
 }
 
-/// The queues of the store's connections; none any more when the peers are shut down.
+/// Request queues of the Raft connections, dropped at shutdown.
 type Links = BTreeMap<(MemberId, TrafficClass), mpsc::Sender<Call>>;
 
-/// What all tasks share.
+/// State shared by all transport tasks.
 pub(crate) struct Shared {
     pub(crate) me: Fingerprint,
     pub(crate) name: String,
@@ -176,7 +173,7 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// The other machines. Dropping it ends all connections.
+/// A handle to the peer transport. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct Peers {
     shared: Arc<Shared>,
@@ -187,13 +184,10 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Listens, looks for others, and says hello to them from now on.
-    ///
-    /// # Errors
-    /// When the port cannot be listened to.
+    /// Starts listening, discovering peers and sending hellos. Fails if the port cannot be bound.
     pub async fn start(config: Config, services: Arc<dyn Services>) -> Result<Self, StartError> {
         let listener = listen::bind(config.listen)
-            // Connections inherit it, and tell the other end.
+            // Accepted connections inherit the MSS and advertise it.
             .and_then(|it| SockRef::from(&it).set_tcp_mss(listen::SEGMENT_BYTES).map(|()| it))
             .map_err(|source| StartError::Listen { address: config.listen, source })?;
         let local = listener.local_addr().unwrap_or(config.listen);
@@ -241,7 +235,7 @@ impl Peers {
         Ok(Self { shared, detours: Mutex::default(), tasks: tasks.abort_handle(), local })
     }
 
-    /// Says this from now on, and at once if it is news.
+    /// Sets the published hello, and sends it immediately if it has changed.
     pub fn say(&self, hello: Hello) {
         self.shared.said.send_if_modified(|said| {
             let news = said.hello != hello;
@@ -252,18 +246,15 @@ impl Peers {
         });
     }
 
-    /// The last hello of each machine to which there was a session.
+    /// Subscribes to the latest hello from each peer that has had a session.
     #[must_use]
     pub fn heard(&self) -> watch::Receiver<BTreeMap<Fingerprint, ReceivedHello>> {
         self.shared.heard.subscribe()
     }
 
-    /// Asks a machine to accept a set. The hellos tell the outcome as well.
-    ///
-    /// # Errors
-    /// Its reason, or that it cannot be reached.
+    /// Proposes a member set to a peer. Fails if the peer rejects it or is unreachable. Hellos also carry the outcome.
     pub async fn propose(&self, to: Fingerprint, set: MemberSet) -> Result<(), String> {
-        let unreachable = || "there is no session to it".to_owned();
+        let unreachable = || "there is no session to the peer".to_owned();
         let session = self.shared.sessions.lock().get(&to).cloned().ok_or_else(unreachable)?;
         let (answer, answered) = oneshot::channel();
         let sent = session.send(Command::Propose(set, answer)).await;
@@ -271,12 +262,9 @@ impl Peers {
         answered.await.map_err(|_| unreachable())?
     }
 
-    /// Asks a machine for a place in its cluster, for this machine.
-    ///
-    /// # Errors
-    /// Its reason, or that it cannot be reached.
+    /// Requests to join a peer's cluster. Fails if the peer rejects the request or is unreachable.
     pub async fn join(&self, to: Fingerprint, me: MachineIdentity) -> Result<JoinResponse, String> {
-        let unreachable = || "there is no session to it".to_owned();
+        let unreachable = || "there is no session to the peer".to_owned();
         let session = self.shared.sessions.lock().get(&to).cloned().ok_or_else(unreachable)?;
         let (answer, answered) = oneshot::channel();
         session.send(Command::Join(me, answer)).await.map_err(|_| unreachable())?;
@@ -284,9 +272,6 @@ impl Peers {
     }
 
     /// Opens a session to the machine with this key.
-    ///
-    /// # Errors
-    /// Why it cannot be reached.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, String> {
         let key = Fingerprint::of(to);
         let mut addresses = self.shared.whereabouts(&key);
@@ -301,19 +286,19 @@ impl Peers {
         self.shared.reach(key, &[address], Protocol::Meet).await.is_ok()
     }
 
-    /// Further addresses for [`Peers::open`], of machines that cannot be reached at their own. They are told to nobody, and neither
-    /// hellos nor the store go by them.
+    /// Sets fallback addresses for [`Peers::open`], for machines that are unreachable at their own. They are not gossiped or used for
+    /// hellos or Raft.
     pub fn set_detours(&self, detours: BTreeMap<Fingerprint, IpAddr>) {
         *self.detours.lock().unwrap_or_else(PoisonError::into_inner) = detours;
     }
 
-    /// The store's way to its other members.
+    /// Returns the store's transport to other members.
     #[must_use]
     pub fn transport(&self) -> Arc<dyn Transport> {
         Arc::new(PeerTransport(Arc::clone(&self.shared)))
     }
 
-    /// Who belongs to the store, from now on.
+    /// Sets the pinned keys of the Raft members.
     pub fn pin(&self, pinned: PinnedKeys) {
         self.shared.pinned.send_if_modified(|known| {
             let news = *known != pinned;
@@ -324,12 +309,12 @@ impl Peers {
         });
     }
 
-    /// Whether the cluster is a crowd from now on, and of whom.
+    /// Enables large-cluster mode with these machines, or disables it.
     pub fn set_crowd(&self, crowd: Option<LargeCluster>) {
         self.shared.crowd.send_replace(crowd);
     }
 
-    /// The addresses of this machine, from now on.
+    /// Sets this machine's advertised addresses.
     pub fn set_addresses(&self, addresses: Vec<IpAddr>) {
         self.shared.addresses.send_if_modified(|known| {
             let news = *known != addresses;
@@ -338,24 +323,23 @@ impl Peers {
         });
     }
 
-    /// Takes an address of another machine as a hint.
+    /// Adds a peer address to dial.
     pub fn try_address(&self, address: SocketAddr) {
         self.shared.learn(&[address], None);
     }
 
-    /// Where other machines were found: hints for the next run.
+    /// Returns known peer addresses, to cache for the next run.
     #[must_use]
     pub fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         self.shared.known()
     }
 
-    /// What went wrong last with another machine, if it still does.
+    /// Returns the latest peer error, if it persists.
     #[must_use]
     pub fn complaint(&self) -> Option<String> {
         self.shared.complaints.last()
     }
 
-    /// Where it listens.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.local
@@ -369,7 +353,7 @@ impl Drop for Peers {
     }
 }
 
-/// Tries what the book says.
+/// Dials the address book's entries as they become due.
 async fn dial(shared: Arc<Shared>) {
     let mut tasks = JoinSet::new();
     let least = shared.pace.hello.checked_div(4).unwrap_or_default();
@@ -406,7 +390,7 @@ impl Shared {
         addresses.iter().map(|address| SocketAddr::new(*address, self.port)).collect()
     }
 
-    /// Takes addresses, of a machine if that is known.
+    /// Adds addresses to the address book, with the machine's key if known.
     pub(crate) fn learn(&self, addresses: &[SocketAddr], key: Option<Fingerprint>) {
         if key.is_some_and(|key| !self.circle().has(&key)) {
             return;
@@ -437,8 +421,8 @@ impl Shared {
         }
     }
 
-    /// Takes another machine's hello; `None` if it is not about that machine. Only one that was asked for, through a session
-    /// of this machine's own, counts as hearing it.
+    /// Records a peer's hello. Returns `None` if its identity does not match the key. Only a response on an outbound session marks the peer
+    /// reachable.
     pub(crate) fn hear(&self, key: Fingerprint, frame: HelloFrame, asked: bool) -> Option<()> {
         if frame.hello.machine.fingerprint() != key {
             return None;
@@ -455,14 +439,14 @@ impl Shared {
         Some(())
     }
 
-    /// Tries all addresses at once; the first behind which the key is wins.
+    /// Dials all addresses concurrently and returns the first connection that presents the key.
     pub(crate) async fn reach(
         &self,
         key: &[u8],
         addresses: &[SocketAddr],
         protocol: Protocol,
     ) -> Result<AuthenticatedStream, String> {
-        let mut last = "no address of it is known".to_owned();
+        let mut last = "no address is known for the machine".to_owned();
         let mut attempts: FuturesUnordered<_> = addresses
             .iter()
             .map(|address| async move {
@@ -487,7 +471,7 @@ impl Shared {
         Err(last)
     }
 
-    /// The queue to a member.
+    /// Returns the request queue for a member.
     pub(crate) fn link(self: &Arc<Self>, to: MemberId, lane: TrafficClass) -> mpsc::Sender<Call> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         match links.as_mut() {
@@ -495,7 +479,7 @@ impl Shared {
                 .entry((to, lane))
                 .or_insert_with(|| store_transport::start(Arc::clone(self), to))
                 .clone(),
-            // After the end: a queue that nobody reads.
+            // After shutdown, return a closed queue.
             None => mpsc::channel(1).0,
         }
     }

@@ -1,4 +1,4 @@
-//! Who belongs to the store: the keys that the membership pins.
+//! Pinned public keys of the Raft members.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use podium_store::MemberId;
 /// The members of one cluster, and their keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedKeys {
-    /// Whose members they are; none before there is a cluster.
+    /// `None` until the machine is in a cluster.
     pub cluster: Option<ClusterId>,
     /// Public keys (SubjectPublicKeyInfo, DER) by member.
     pub keys: BTreeMap<MemberId, Vec<u8>>,

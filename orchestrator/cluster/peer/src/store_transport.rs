@@ -1,7 +1,7 @@
-//! `podium-store/1`: messages of the store between its members, many in flight on one connection.
+//! Raft transport (`podium-store/1`): store messages between members, pipelined on one connection.
 //!
-//! The client's first frame names the cluster; each further one is a number and a message, and the server answers with the
-//! same number when it has the answer. Two connections lead to each member, so that a snapshot delays no heartbeat.
+//! The client's first frame holds the cluster ID. Each later frame holds a request number and a message, and the server replies with the
+//! same number when ready. There are two connections per member, so that snapshots do not delay heartbeats.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,21 +21,21 @@ use crate::frame::{self, FrameError};
 use crate::peers::Shared;
 use crate::tls::{AuthenticatedStream, Protocol};
 
-/// A transaction of the largest size (8 MiB) in an append, with room.
+/// Maximum frame size: an append with the largest transaction (8 MiB), plus headroom.
 const FRAME_BYTES: usize = 12 * 1024 * 1024;
-/// What is read of a machine that is no member: it may ask for a vote, or say that it leads.
+/// Maximum frame size from a non-member, enough for a vote request or a leader heartbeat.
 const QUESTION_BYTES: usize = 4 * 1024;
-/// All frames on their way in together; in units of [`BUDGET_UNIT_BYTES`]. Members are trusted with no more.
+/// Memory budget for all incoming frames, even from members, in units of [`BUDGET_UNIT_BYTES`].
 pub(crate) const BUDGET_UNITS: usize = 4 * FRAME_BYTES / BUDGET_UNIT_BYTES;
 const BUDGET_UNIT_BYTES: usize = 1024;
-/// Requests that wait for a connection, or for their turn to be written.
+/// Capacity of the outbound request queue.
 const QUEUE: usize = 256;
-/// Requests of one connection that are answered at a time.
+/// Maximum number of requests served concurrently per connection.
 const SERVED_MAX: usize = 64;
-/// What is written at once: as much as is waiting, but a heartbeat should not wait for more than this.
+/// Write batch size, which bounds how long a heartbeat waits.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// Which of the connections to a member.
+/// Selects one of the two connections to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TrafficClass {
     Usual,
@@ -63,7 +63,7 @@ pub(crate) struct Call {
     answer: ReplySender,
 }
 
-/// The store's way to its other members.
+/// The store's transport to other members.
 #[derive(Debug)]
 pub(crate) struct PeerTransport(pub(crate) Arc<Shared>);
 
@@ -77,24 +77,24 @@ impl Transport for PeerTransport {
         Box::pin(async move {
             let (answer, answered) = oneshot::channel();
             if queue.try_send(Call { message, answer }).is_err() {
-                let reason = "too much waits for it already".to_owned();
+                let reason = "the send queue is full".to_owned();
                 return Err(TransportError::Unreachable { to, reason });
             }
-            let reason = "the connection was given up".to_owned();
+            let reason = "the connection was closed".to_owned();
             answered.await.unwrap_or(Err(TransportError::Broken { to, reason }))
         })
     }
 }
 
-/// Makes the queue of a link and starts the task behind it.
+/// Creates a connection's request queue and spawns its task.
 pub(crate) fn start(shared: Arc<Shared>, to: MemberId) -> mpsc::Sender<Call> {
     let (queue, calls) = mpsc::channel(QUEUE);
-    // Ends when the queue's last sender is dropped: when the machine's peers are shut down.
+    // The task exits when the last sender is dropped at transport shutdown.
     tokio::spawn(run(shared, to, calls));
     queue
 }
 
-/// After an attempt that failed: until when the next is not made, and why it failed.
+/// Reconnect backoff, with the last error.
 struct BackOff {
     until: Instant,
     wait: Duration,
@@ -119,7 +119,7 @@ async fn run(shared: Arc<Shared>, to: MemberId, mut calls: mpsc::Receiver<Call>)
             Ok((secured, cluster)) => {
                 back_off = None;
                 let broken = converse(&shared, to, secured, (cluster, first), &mut calls).await;
-                tracing::debug!(%to, error = %broken, "a connection of the store broke");
+                tracing::debug!(%to, error = %broken, "Raft connection failed");
             }
             Err(reason) => {
                 let pace = &shared.pace;
@@ -141,12 +141,12 @@ async fn connect(
 ) -> Result<(AuthenticatedStream, ClusterId), String> {
     let pinned = shared.pinned.borrow().clone();
     let (Some(cluster), Some(key)) = (pinned.cluster, pinned.keys.get(&to)) else {
-        return Err("it is not a member".to_owned());
+        return Err("the peer is not a member".to_owned());
     };
     Ok((shared.reach(key, addresses, Protocol::Store).await?, cluster))
 }
 
-/// Requests without an answer, by number.
+/// In-flight requests, by number.
 #[derive(Default)]
 struct Pending {
     answers: BTreeMap<u64, (Instant, ReplySender)>,
@@ -154,7 +154,7 @@ struct Pending {
 }
 
 impl Pending {
-    /// Whether something is due for longer than `patience`, and nothing has come since.
+    /// Whether a request has been pending for longer than the timeout with no response of any kind in that time.
     fn is_stalled(&self, patience: Duration) -> bool {
         let oldest = self.answers.values().next().map(|(asked, _)| *asked);
         oldest
@@ -162,7 +162,7 @@ impl Pending {
     }
 }
 
-/// Carries calls until the connection breaks; what had no answer then is told so.
+/// Forwards calls until the connection breaks, then fails those still pending.
 async fn converse(
     shared: &Shared,
     to: MemberId,
@@ -214,7 +214,7 @@ async fn write_calls(
         };
         let mut taken = Some(call);
         while let Some(Call { message, answer }) = taken {
-            // Who asked may have given up while this waited.
+            // The caller may have cancelled while the request was queued.
             if !answer.is_closed() {
                 frame::append_numbered(&mut batch, number, &message.bytes);
                 lock(pending).answers.insert(number, (Instant::now(), answer));
@@ -265,8 +265,8 @@ fn numbered(bytes: Vec<u8>) -> Option<(u64, Message)> {
     Some((number, Message::from_bytes(bytes.split_off(8))?))
 }
 
-/// Answers a member; returns when it has gone. `identified` is called when its key was found among the members', or the machines' of the
-/// cluster: one of those that takes itself for a member may have been away while the store was founded anew, and is told so.
+/// Serves a member until it disconnects. `identified` is called once the key is known to belong to a member or another machine of the
+/// cluster. A non-member that acts as a member may have missed a quorum recovery, and is informed of it.
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     mut secured: AuthenticatedStream,
@@ -288,10 +288,10 @@ pub(crate) async fn serve(
         Some(member) => serve_member(shared, member, secured).await,
         None => turn_away(shared, secured).await,
     };
-    tracing::debug!(%remote, %key, %error, "a connection of the store ended");
+    tracing::debug!(%remote, %key, %error, "Raft connection closed");
 }
 
-/// Answers one message after the other, until the machine is a member: then it connects anew.
+/// Rejects each message until the machine becomes a member, then closes so that it reconnects.
 async fn turn_away(shared: &Shared, mut secured: AuthenticatedStream) -> FrameError {
     while shared.pinned.borrow().member_of(&secured.key).is_none() {
         let bytes = match frame::read(&mut secured.stream, QUESTION_BYTES).await {
@@ -343,7 +343,7 @@ async fn serve_member(
             let Some((number, message)) = numbered(bytes) else {
                 return FrameError::Malformed(postcard::Error::DeserializeBadEncoding);
             };
-            // Whoever was removed has nothing more to say.
+            // Disconnect a removed member.
             if shared.pinned.borrow().member_of(&key) != Some(member) {
                 return FrameError::Closed;
             }
@@ -363,7 +363,7 @@ async fn serve_member(
     tokio::select! { error = write => error, error = read => error }
 }
 
-/// Reads a frame whose memory comes out of a common budget, and which must arrive in time once it has begun.
+/// Reads a frame under the shared memory budget. Once started, the frame must arrive within a timeout.
 async fn read_within(
     shared: &Shared,
     incoming: &mut (impl AsyncRead + Unpin),
@@ -380,7 +380,7 @@ async fn read_within(
 }
 
 impl Shared {
-    /// Where a member may be reached.
+    /// Returns a member's known addresses.
     fn addresses_of(&self, member: MemberId) -> Vec<SocketAddr> {
         let pinned = self.pinned.borrow();
         let key = pinned.keys.get(&member).map(|key| Fingerprint::of(key));

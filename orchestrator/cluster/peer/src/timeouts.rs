@@ -1,20 +1,20 @@
-//! How fast machines speak, and how long they wait.
+//! Timeouts and intervals of the peer transport.
 
 use std::time::Duration;
 
-/// Intervals and limits. A machine in an emulator multiplies all of them.
+/// Peer timeouts and intervals. Emulated machines scale them up.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerTimeouts {
-    /// Between two hellos, and two announcements.
+    /// Interval between hellos and between announcements.
     pub hello: Duration,
-    /// A machine that was silent for longer is not seen; a connection on which something is due for longer is broken.
-    /// Four hellos: one may be lost with its retransmission.
+    /// Timeout after which a silent peer is unreachable and a stalled connection is broken. Four hello intervals tolerate losing one hello
+    /// and its retransmission.
     pub patience: Duration,
-    /// For a connection and its proof. A handshake takes some ten milliseconds; a lost SYN is repeated after a second.
+    /// Timeout for connecting and authenticating. A handshake takes about 10 ms, and a lost SYN is retransmitted after 1 s.
     pub connect: Duration,
-    /// The first wait after an address did not answer; it doubles.
+    /// Initial dial backoff, doubled after each failure.
     pub retry_min: Duration,
-    /// The longest such wait.
+    /// Maximum dial backoff.
     pub retry_max: Duration,
 }
 
@@ -31,7 +31,7 @@ impl Default for PeerTimeouts {
 }
 
 impl PeerTimeouts {
-    /// Slower by a factor, except the hellos: more of them would not be lost on a slow machine.
+    /// Scales the timeouts for a slow machine. The hello interval is unchanged, because slowness does not cause loss.
     #[must_use]
     pub fn slower(self, factor: u32) -> Self {
         Self {

@@ -1,7 +1,7 @@
-//! TLS 1.3 with raw identity keys on both sides (RFC 7250).
+//! Mutual TLS 1.3 with raw public keys (RFC 7250).
 //!
-//! Any key is let in: TLS proves that the other end holds the key that it shows, and what the key may do is decided by
-//! what is spoken. No resumption: every connection shows its keys.
+//! Any key is accepted: TLS proves possession, and each protocol does its own authorization. Resumption is disabled, so every connection
+//! presents its keys.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,32 +24,32 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::identity::NodeKey;
 
-/// What a connection is for.
+/// A connection's ALPN protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Machines that know the token.
+    /// Discovery and bootstrap between machines that share the token.
     Meet,
-    /// Members of the store.
+    /// Raft traffic between members.
     Store,
-    /// A node and a voter.
+    /// Messages between a node and a voter.
     Node,
-    /// A voter and the node of a pod.
+    /// Pod streams between a voter and the pod's node.
     Streams,
-    /// A node and a voter: that the node lives. Apart from everything that may hold up a session.
+    /// Node heartbeats to a voter, kept separate so that other traffic cannot delay them.
     Beat,
-    /// Two nodes: an image of the operating system, from one's slot into the other's.
+    /// Transfer of an OS image between two nodes' boot slots.
     Image,
-    /// A node, and one that keeps a copy of what it and its kernel say.
+    /// Replication of a node's own and kernel logs to another node.
     Record,
-    /// A machine that cannot be a node yet, and who helps it.
+    /// Maintenance of a machine that cannot start as a node yet.
     Setup,
-    /// A worker and a voter: all its sessions of [`Protocol::Node`] and [`Protocol::Beat`] in one. Who asks a voter of the version
-    /// before for it gets a session of the former.
+    /// Multiplexes all of a worker's [`Protocol::Node`] and [`Protocol::Beat`] sessions to a voter. An older voter negotiates a plain node
+    /// session instead.
     Trunk,
 }
 
 impl Protocol {
-    /// Of those that a client offers, a server takes the one that is first here.
+    /// In the server's order of preference.
     const ALL: [Self; 9] = [
         Self::Trunk,
         Self::Meet,
@@ -90,28 +90,25 @@ pub(crate) struct AuthenticatedStream {
     pub(crate) key: Vec<u8>,
     pub(crate) fingerprint: Fingerprint,
     pub(crate) remote: SocketAddr,
-    /// What only the two ends of this session know.
+    /// TLS exporter value, known only to the two ends.
     pub(crate) exported: [u8; 32],
 }
 
-/// A connection for what is spoken elsewhere: bytes both ways, and who is on the other end.
+/// An authenticated connection for a protocol implemented outside this crate.
 #[derive(Debug)]
 pub struct Session {
-    /// The bytes.
     pub stream: TlsStream<TcpStream>,
-    /// The other end's key (SubjectPublicKeyInfo, DER), proven.
+    /// The peer's verified public key (SubjectPublicKeyInfo, DER).
     pub key: Vec<u8>,
-    /// The name of that key.
     pub fingerprint: Fingerprint,
-    /// Where the other end is.
     pub remote: SocketAddr,
 }
 
 impl Session {
-    /// What the two ends have agreed to speak.
+    /// Returns the negotiated protocol.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
-        // No session is made without one.
+        // Every session has a negotiated protocol.
         Protocol::named(self.stream.get_ref().1.alpn_protocol()).unwrap_or(Protocol::Meet)
     }
 }
@@ -123,7 +120,7 @@ impl From<AuthenticatedStream> for Session {
     }
 }
 
-/// Both sides of TLS for one identity.
+/// TLS client and server configuration for one identity.
 #[derive(Clone)]
 pub(crate) struct Tls {
     acceptor: TlsAcceptor,
@@ -153,7 +150,7 @@ impl Tls {
         Ok(Self { acceptor: TlsAcceptor::from(Arc::new(server)), client, patience })
     }
 
-    /// Connects; no time limit of its own.
+    /// Connects and runs the handshake. The caller must apply a timeout.
     pub(crate) async fn connect(
         &self,
         to: SocketAddr,
@@ -162,7 +159,7 @@ impl Tls {
         self.secure(TcpStream::connect(to).await?, to, protocol).await
     }
 
-    /// The client's side; no time limit of its own.
+    /// Runs the client handshake. The caller must apply a timeout.
     pub(crate) async fn secure(
         &self,
         stream: TcpStream,
@@ -179,7 +176,7 @@ impl Tls {
         let session = stream.get_ref().1;
         let spoken = Protocol::named(session.alpn_protocol());
         let Some(protocol) = spoken.filter(|_| offered.contains(&spoken)) else {
-            return Err(io::Error::other("it does not speak what was asked for"));
+            return Err(io::Error::other("the peer does not support the requested protocol"));
         };
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
@@ -190,7 +187,7 @@ impl Tls {
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote: to, exported })
     }
 
-    /// The server's side; no time limit of its own.
+    /// Runs the server handshake. The caller must apply a timeout.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -200,7 +197,7 @@ impl Tls {
         let stream = self.acceptor.accept(stream).await?;
         let session = stream.get_ref().1;
         let protocol = Protocol::named(session.alpn_protocol())
-            .ok_or_else(|| io::Error::other("it does not say what it speaks"))?;
+            .ok_or_else(|| io::Error::other("the peer did not negotiate an ALPN protocol"))?;
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
@@ -210,29 +207,29 @@ impl Tls {
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote, exported })
     }
 
-    /// A peer that lost its power says nothing: the kernel is to notice, and to give up what is unacknowledged.
+    /// Sets TCP keepalive and the user timeout, so that the kernel detects a peer that has lost power.
     fn tune(&self, stream: &TcpStream) {
         let socket = SockRef::from(stream);
         let keepalive = TcpKeepalive::new()
             .with_time(self.patience)
             .with_interval(self.patience.checked_div(2).unwrap_or_default())
             .with_retries(3);
-        // Without these options a broken connection is only found later.
+        // Failing to set these options only delays detection of a broken connection.
         let _ = socket.set_tcp_nodelay(true);
         let _ = socket.set_tcp_keepalive(&keepalive);
         let _ = socket.set_tcp_user_timeout(Some(self.patience.saturating_mul(2)));
     }
 }
 
-/// RFC 5705, 4: labels of one's own begin so.
+/// The prefix follows RFC 5705, section 4.
 const EXPORT_LABEL: &[u8] = b"EXPORTER-podium-peer-1";
 
 fn shown(keys: Option<&[CertificateDer<'_>]>) -> io::Result<Vec<u8>> {
     let key = keys.and_then(<[_]>::first).map(|key| key.to_vec());
-    key.ok_or_else(|| io::Error::other("it shows no key"))
+    key.ok_or_else(|| io::Error::other("the peer presented no public key"))
 }
 
-/// Lets every key in whose holder signs the handshake.
+/// A verifier that accepts any key with a valid handshake signature.
 #[derive(Debug)]
 struct AnyKey(Arc<CryptoProvider>);
 
@@ -249,7 +246,7 @@ impl AnyKey {
     }
 
     fn never() -> rustls::Error {
-        rustls::Error::General("TLS 1.2 is not spoken".to_owned())
+        rustls::Error::General("TLS 1.2 is not supported".to_owned())
     }
 }
 

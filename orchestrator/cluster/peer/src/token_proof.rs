@@ -1,8 +1,7 @@
-//! Proving the token without sending it.
+//! Token authentication with TLS channel binding. The token is never sent.
 //!
-//! A proof is a MAC under the token over: which side proves, what only the two ends of this TLS session can compute, and
-//! both keys. A relay that speaks TLS with both sides has two sessions, and a proof for one is none for the other; a proof
-//! sent back to where it came from is one for the wrong side.
+//! A proof is a MAC, keyed by the token, over the prover's role, the TLS exporter value and both keys. A relay has two TLS sessions, so a
+//! proof for one is invalid in the other. A reflected proof has the wrong role.
 
 use futures::FutureExt as _;
 use podium_bootstrap::Fingerprint;
@@ -14,12 +13,12 @@ use crate::frame::{self, FrameError};
 use crate::timeouts::PeerTimeouts;
 use crate::tls::AuthenticatedStream;
 
-/// Before the proof, nobody is owed more memory than this.
+/// Maximum frame size before authentication.
 const PROOF_FRAME_BYTES: usize = 256;
-/// RFC 1123: no host name is longer.
+/// Maximum hostname length (RFC 1123).
 const NAME_BYTES_MAX: usize = 63;
 
-/// What the token is used for. Each use has a key of its own, so that what is made for one is nothing for the other.
+/// Keys derived from the token, one per purpose for domain separation.
 #[derive(Clone)]
 pub(crate) struct TokenKeys {
     proof: hmac::Key,
@@ -38,7 +37,7 @@ impl TokenKeys {
     }
 }
 
-/// The secret of the machines that may vote. What is made of it names a key, and is nothing for a machine with another.
+/// The secret of machines that may vote. Its proofs are bound to one identity key and are useless with any other.
 #[derive(Clone)]
 pub(crate) struct VoterToken(hmac::Key);
 
@@ -47,12 +46,12 @@ impl VoterToken {
         Self(hmac::Key::new(hmac::HMAC_SHA256, token))
     }
 
-    /// What shows that the machine of this key has the token.
+    /// Returns proof that the machine with this key has the voter token.
     pub(crate) fn voucher(&self, key: Fingerprint) -> [u8; 32] {
         hmac::sign(&self.0, &Self::statement(key)).as_ref().try_into().unwrap_or([0; 32])
     }
 
-    /// Whether a voucher is for the machine of this key.
+    /// Verifies a voter token proof for this key.
     pub(crate) fn vouches(&self, key: Fingerprint, voucher: &[u8; 32]) -> bool {
         hmac::verify(&self.0, &Self::statement(key), voucher).is_ok()
     }
@@ -77,32 +76,31 @@ impl Side {
     }
 }
 
-/// The first thing that each side of a meeting says. Who has the voters' token says its voucher behind it, in the same frame, where
-/// versions that know of none do not look.
+/// The first message from each side. A voter token proof may follow in the same frame, where older versions ignore it.
 #[derive(Serialize, Deserialize)]
 enum ProofMessage {
     V1 { name: String, proof: [u8; 32] },
 }
 
-/// Why somebody is not met.
+/// A peer authentication error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProofError {
-    /// Its name, as it says.
+    /// A token mismatch, with the peer's self-reported name.
     #[error("({name}): proves another token")]
     AnotherToken { name: String },
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
 
-/// Who has proven the token.
+/// A peer that has proven the token.
 pub(crate) struct AuthenticatedPeer {
-    /// As it says.
+    /// Self-reported.
     pub(crate) name: String,
-    /// It has the voters' token too, or this end has none to compare.
+    /// Whether the peer also has the voter token, or this side has none to check.
     pub(crate) is_vouched: bool,
 }
 
-/// Proves the tokens to the other end, and wants to see its proof.
+/// Sends this side's token proofs and verifies the peer's.
 pub(crate) async fn exchange(
     secured: &mut AuthenticatedStream,
     side: Side,
@@ -145,7 +143,7 @@ fn opened(frame: &[u8]) -> Result<(ProofMessage, Option<[u8; 32]>), FrameError> 
     Ok((opening, postcard::from_bytes(rest).unwrap_or_default()))
 }
 
-/// Reads the first frame of a stranger, for the fuzzer.
+/// Parses an unauthenticated peer's first frame, for the fuzzer.
 pub(crate) fn read_opening(mut bytes: &[u8]) {
     let read = frame::read(&mut bytes, PROOF_FRAME_BYTES).now_or_never();
     if let Some(Ok(frame)) = read
@@ -155,7 +153,7 @@ pub(crate) fn read_opening(mut bytes: &[u8]) {
     }
 }
 
-/// A stranger's word goes to a console: only what a host may be called is shown.
+/// Reduces an untrusted name to hostname characters, so that it is safe to print on a console.
 pub(crate) fn printable(name: &str) -> String {
     let plain = |it: &char| it.is_ascii_alphanumeric() || matches!(it, '-' | '.');
     name.chars().filter(plain).take(NAME_BYTES_MAX).collect()
@@ -166,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_with_a_voucher_and_without_read_each_others_opening() {
+    fn opening_is_compatible_with_and_without_voter_proof() {
         let opening = || ProofMessage::V1 { name: "n".repeat(NAME_BYTES_MAX), proof: [1; 32] };
         let older = postcard::to_stdvec(&opening()).expect("bytes");
         assert!(matches!(opened(&older), Ok((_, None))));
@@ -177,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strangers_name_cannot_write_to_the_console() {
+    fn untrusted_name_is_sanitized_for_console() {
         assert_eq!(printable("n1"), "n1");
         assert_eq!(printable("\u{1b}[2Jn1\nok"), "2Jn1ok");
         assert_eq!(printable(&"x".repeat(500)).len(), NAME_BYTES_MAX);

@@ -1,14 +1,14 @@
-//! What goes wrong between machines, said once in a while and not a thousand times.
+//! Rate-limited warnings about peer errors.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The same complaint is logged again after so long.
+/// Minimum interval between logs of the same warning.
 const REPEAT: Duration = Duration::from_secs(60);
-/// A complaint that was not repeated for so long is over.
+/// A warning expires if it has not recurred for this long.
 const LAST: Duration = Duration::from_secs(120);
-/// Whoever invents more is not worth the memory.
+/// Maximum number of distinct warnings, to bound memory.
 const KINDS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -21,12 +21,12 @@ struct Times {
 }
 
 impl RateLimitedWarnings {
-    /// Takes note, and logs if it is news, and now and then as long as it goes on.
+    /// Records a warning. Logs it when it is new, and periodically while it recurs.
     pub(crate) fn note(&self, text: String) {
         self.take(text, Some(REPEAT));
     }
 
-    /// The same for what may well be as it should: it is logged once.
+    /// Records a possibly benign warning and logs it only once.
     pub(crate) fn note_once(&self, text: String) {
         self.take(text, None);
     }
@@ -50,7 +50,7 @@ impl RateLimitedWarnings {
         tracing::warn!("{text}");
     }
 
-    /// The last one that still matters.
+    /// Returns the most recent unexpired warning.
     pub(crate) fn last(&self) -> Option<String> {
         let now = Instant::now();
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_are_bounded_and_the_last_is_known() {
+    fn warnings_are_bounded_and_latest_is_returned() {
         let complaints = RateLimitedWarnings::default();
         assert_eq!(complaints.last(), None);
         for number in 0..1000 {

@@ -1,12 +1,12 @@
-//! The cluster's certificate authority: kept in the store outside the object API, used by voters only.
+//! Cluster certificate authority (CA). It is stored outside the object API and used only by voters.
 //!
-//! Voters issue certificates from it: for their own API ([`serving_certificate`]) and for nodes as clients ([`node_certificate`]), which are renewed by
-//! themselves ([`renewal`]); for people ([`user_certificate`]); and for whoever's request was approved ([`client_certificate`]). Its dates, and the beginning
-//! of what it issues, bind nobody: a voter whose clock is wrong must
-//! not make certificates that others refuse.
+//! Voters issue API serving certificates ([`serving_certificate`]) and node client certificates ([`node_certificate`]), both renewed
+//! automatically ([`renewal`]), as well as user certificates ([`user_certificate`]) and certificates for approved CSRs
+//! ([`client_certificate`]). The CA's validity period and the notBefore of issued certificates are fixed and permissive, so that a voter
+//! with a wrong clock does not issue certificates that others reject.
 //!
-//! It is whatever the store says: one [`root`] that signs, and others that are trusted while one takes the place of another. That is
-//! begun by [`rotation_requests`], carried on by [`rotation`], and told to nodes as [`trust_bundle`].
+//! The store is the source of truth: one [`root`] signs, and others are trusted during a rotation. [`rotation_requests`] starts a rotation,
+//! [`rotation`] advances it and [`trust_bundle`] publishes it to nodes.
 
 mod client_certificate;
 pub mod front_proxy;
@@ -49,20 +49,20 @@ use renewal::Renewal;
 use root::RootCa;
 use serving_certificate::IssuedCertificate;
 
-/// What an authority is for.
+/// Identifies a CA by its purpose.
 #[derive(Clone, Copy)]
 struct CaPurpose {
-    /// Where it is kept: outside of `/registry/`, where no object of the API is.
+    /// The store key, outside the API objects under `/registry/`.
     key: &'static str,
     name: &'static str,
 }
 
 const CLUSTER: CaPurpose =
     CaPurpose { key: authentication::client_certificate::AUTHORITY, name: "podium-cluster" };
-/// Until the store has a leader.
+/// Retry interval until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// An authority as it is kept.
+/// The stored form of a CA.
 type Roots = RotationRing<RootCa>;
 
 /// The cluster's certificate authority.
@@ -75,12 +75,12 @@ impl CaPurpose {
     fn read(self, view: &View) -> anyhow::Result<Option<Roots>> {
         let Some(record) = view.get(self.key) else { return Ok(None) };
         let roots: Roots =
-            serde_json::from_slice(&record.value).context("the cluster's authority")?;
-        roots.signer.key.issuer().context("the key of the cluster's authority")?;
+            serde_json::from_slice(&record.value).context("cannot parse the cluster CA")?;
+        roots.signer.key.issuer().context("cannot load the cluster CA's key")?;
         Ok(Some(roots))
     }
 
-    /// Gives a cluster its first root, unless it has one: whoever comes second takes the first's.
+    /// Stores the first root unless one exists. In a race, the first write wins.
     async fn begin(self, store: &dyn StoreHandle, record: &[u8]) -> Result<(), StoreError> {
         if store.read().await?.get(self.key).is_none() {
             let transaction = Transaction {
@@ -92,7 +92,7 @@ impl CaPurpose {
                 }],
             };
             store.submit(transaction).await?;
-            // This member has it, too.
+            // Wait until the local replica has the record.
             store.read().await?;
         }
         Ok(())
@@ -100,7 +100,7 @@ impl CaPurpose {
 }
 
 impl CertificateAuthority {
-    /// The cluster's authority, which the first voter to ask makes. Waits for a leader if this replica does not have it.
+    /// Loads the cluster CA, creating it if no voter has yet. Waits for a leader if the local replica does not have it.
     pub async fn obtain(store: &dyn StoreHandle) -> anyhow::Result<Self> {
         Self::obtain_for(CLUSTER, store).await
     }
@@ -114,13 +114,13 @@ impl CertificateAuthority {
             match purpose.begin(store, &first).await {
                 Ok(()) => continue,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
-                Err(error) => tracing::debug!(%error, "the cluster's authority is not known yet"),
+                Err(error) => tracing::debug!(%error, "the cluster CA is not available yet"),
             }
             tokio::time::sleep(RETRY).await;
         }
     }
 
-    /// Is what the store says from now on.
+    /// Keeps the CA in sync with the store.
     pub fn follow(self: Arc<Self>, store: Arc<dyn StoreHandle>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             loop {
@@ -131,9 +131,9 @@ impl CertificateAuthority {
         })
     }
 
-    /// Is what the store says now, if that can be read.
+    /// Reloads the CA from the store, unless the record is unreadable.
     fn take(&self, store: &dyn StoreHandle) {
-        // The store is read under the lock, so that of two callers the later has the later state.
+        // Read under the lock, so that a later caller never installs older state.
         self.roots.send_if_modified(|known| match self.purpose.read(&store.local()) {
             Ok(Some(roots)) if roots != **known => {
                 *known = Arc::new(roots);
@@ -141,16 +141,16 @@ impl CertificateAuthority {
             }
             Ok(_) => false,
             Err(error) => {
-                tracing::error!("the authority stays as it was: {error:#}");
+                tracing::error!("cannot reload the CA, keeping the previous one: {error:#}");
                 false
             }
         });
     }
 
-    /// Done when it is another than at this call.
+    /// Resolves at the next CA change after this call.
     pub fn changed(&self) -> impl Future<Output = ()> + '_ {
         let mut roots = self.roots.subscribe();
-        // The sender is borrowed, so it is there.
+        // Cannot fail, because the sender is borrowed.
         async move { roots.changed().await.unwrap_or_default() }
     }
 
@@ -158,12 +158,12 @@ impl CertificateAuthority {
         Arc::clone(&self.roots.borrow())
     }
 
-    /// The certificates of all roots that are trusted; the first signs.
+    /// Returns all trusted root certificates, the signing root first.
     pub fn pem(&self) -> String {
         bundle(&self.roots())
     }
 
-    /// A certificate for a node's API, by which the node is also a client of others.
+    /// Issues a node's API serving certificate, which is also valid for client authentication.
     fn issue(&self, names: &ServerNames) -> anyhow::Result<IssuedCertificate> {
         let mut parameters = CertificateParams::new(names.dns()?)?;
         parameters.subject_alt_names.extend(names.addresses().into_iter().map(SanType::IpAddress));
@@ -173,10 +173,10 @@ impl CertificateAuthority {
         self.with_new_key(parameters)
     }
 
-    /// A new key for this process, and a certificate for it.
+    /// Generates a key for this process and issues a certificate for it.
     fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<IssuedCertificate> {
         let (key, roots) = (KeyPair::generate()?, self.roots());
-        // Clients that know only a root which does not lead on are served by it for as long as it is trusted.
+        // Keep signing with a root that cannot cross-sign for as long as it is trusted, for clients that know only that root.
         let last_of_its_line = roots.others.iter().map(|it| &it.key).find(|it| !it.leads_on());
         let root = last_of_its_line.unwrap_or(&roots.signer.key);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -190,7 +190,7 @@ impl CertificateAuthority {
         Ok(IssuedCertificate { certified, until, by: roots })
     }
 
-    /// Whether what it has issued for this process need not be renewed.
+    /// Whether a certificate issued for this process needs no renewal.
     fn is_fresh(&self, issued: &IssuedCertificate) -> bool {
         Arc::ptr_eq(&issued.by, &self.roots())
             && !Renewal::of(serving_certificate::LIFE)
@@ -202,7 +202,7 @@ fn bundle(roots: &Roots) -> String {
     roots.entries().map(|it| it.key.certificate.as_str()).collect()
 }
 
-/// As the API's authorizer knows a node.
+/// Builds the node subject that the API's authorizer expects.
 fn subject(node: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, format!("{}{node}", authentication::NODE_PREFIX));
@@ -210,12 +210,12 @@ fn subject(node: &str) -> DistinguishedName {
     subject
 }
 
-/// Earlier than any machine of the cluster was made.
+/// A fixed notBefore that predates every cluster.
 fn beginning() -> anyhow::Result<OffsetDateTime> {
     Ok(Date::from_calendar_date(2020, Month::January, 1)?.midnight().assume_utc())
 }
 
-/// RFC 5280, 4.1.2.5: no date at which it is over.
+/// The notAfter value for no expiry (RFC 5280, 4.1.2.5).
 fn never() -> anyhow::Result<OffsetDateTime> {
     let day = Date::from_calendar_date(9999, Month::December, 31)?;
     Ok(day.with_hms(23, 59, 59)?.assume_utc())
@@ -223,13 +223,13 @@ fn never() -> anyhow::Result<OffsetDateTime> {
 
 #[cfg(test)]
 impl CertificateAuthority {
-    /// One that no store has.
+    /// Creates a CA without a store.
     fn make(purpose: CaPurpose) -> anyhow::Result<Self> {
         let roots = Roots::alone(RootCa::make(purpose, None)?, None);
         Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) })
     }
 
-    /// The certificate of the root that signs.
+    /// Returns the signing root's certificate.
     pub(crate) fn der(&self) -> anyhow::Result<rustls::pki_types::CertificateDer<'static>> {
         self.roots().signer.key.der()
     }

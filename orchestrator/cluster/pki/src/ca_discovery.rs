@@ -1,4 +1,4 @@
-//! Answers who asks for the cluster's authority with the token alone; see `podium_init::ca_discovery`.
+//! Token-authenticated CA discovery (the counterpart of kubeadm's token-based discovery); see `podium_init::ca_discovery`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-/// What an answer is made from.
+/// The CA discovery handler.
 pub struct CaDiscoveryHandler {
     key: hmac::Key,
     authority_pem: Box<dyn Fn() -> String + Send + Sync>,
@@ -16,7 +16,7 @@ pub struct CaDiscoveryHandler {
 }
 
 impl CaDiscoveryHandler {
-    /// `token` proves; `authority_pem` tells the roots, and `server` the certificate that this node shows.
+    /// `token` keys the proof. `authority_pem` returns the roots, and `server` returns this node's serving certificate.
     pub fn new(
         token: &[u8],
         authority_pem: impl Fn() -> String + Send + Sync + 'static,
@@ -29,12 +29,12 @@ impl CaDiscoveryHandler {
         }
     }
 
-    /// The answer to a nonce, given as in the query; `None` if it is none.
+    /// Builds the response for a nonce from the query string. Returns `None` if the nonce is invalid.
     pub fn answer(&self, nonce: &str) -> Option<Value> {
         let nonce = URL_SAFE_NO_PAD.decode(nonce).ok()?.try_into().ok()?;
         let server = sha256(&(self.server)());
         let pem = (self.authority_pem)();
-        // The proof names the first root. The others come from the same server, on the same connection.
+        // The proof covers the first root. The others arrive from the same server on the same connection.
         let first = sha256(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
         let statement = ca_discovery::statement(&nonce, &server, &first);
         let proof = hmac::sign(&self.key, &statement);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nonce_of_another_length_gets_no_answer() {
+    fn nonce_of_wrong_length_is_rejected() {
         for bad in ["", "AAAA", "!", &URL_SAFE_NO_PAD.encode([0; 33])] {
             assert_eq!(prover(b"token", b"server").answer(bad), None, "{bad:?}");
         }

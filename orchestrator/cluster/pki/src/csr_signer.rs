@@ -1,12 +1,11 @@
-//! The cluster's signer of certificates: whoever leads gives those that were approved.
+//! CertificateSigningRequest (CSR) signer (the counterpart of kube-controller-manager's csrsigning controller). It runs on the leader.
 //!
 //! ```text
-//!  CertificateSigningRequest ── approved, for this signer ──► judge ──► status.certificate, or the condition Failed
+//!  CertificateSigningRequest ── approved, for this signer ──► validate ──► status.certificate, or the condition Failed
 //! ```
 //!
-//! It signs for people and programs, `kubernetes.io/kube-apiserver-client`. Nodes have their certificates by their identity keys
-//! ([`crate::node_credential`]), so Kubernetes' two signers for kubelets give none, and nobody becomes a node or an administrator by a
-//! request. Requests for all other signers are left to those.
+//! It signs for `kubernetes.io/kube-apiserver-client`. Nodes obtain certificates with their identity keys ([`crate::node_credential`]), so
+//! requests for the two kubelet signers fail, and no CSR can grant node or administrator identity. Requests for other signers are ignored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,26 +29,25 @@ use crate::ca::{CLIENT_LIFE, CertificateAuthority, ClientCertRequest};
 /// Signers for kubelets.
 const NODE_SIGNERS: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
-/// After a status that could not be written: everything is looked at again then.
+/// Delay before a full resync after a failed status write.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// See the module.
 pub struct Signer {
     pub pipeline: Pipeline,
     pub authority: Arc<CertificateAuthority>,
 }
 
-/// What is to be done about a request.
+/// The action to take for a CSR.
 enum SignDecision {
-    /// Nothing: it is not approved, not for this signer, or done.
+    /// Ignore it: it is unapproved, for another signer or already finished.
     Leave,
-    /// Its certificate is to be signed.
+    /// Sign this certificate.
     Sign(Box<ClientCertRequest>),
-    /// It cannot be, for this reason.
+    /// Mark the request Failed with this reason.
     Fail(String),
 }
 
-/// Signs whenever this member leads; never returns.
+/// Runs the signer whenever this member is the leader. Never returns.
 pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let store = Arc::clone(signer.pipeline.store());
@@ -76,7 +74,7 @@ pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
 }
 
 impl Signer {
-    /// Whether all that was to be written was.
+    /// Reconciles the changed requests. Returns whether all writes are done.
     async fn settle_all(&self, news: &InformerEvent) -> bool {
         let records: Vec<&Arc<Record>> = match news {
             InformerEvent::All(records) => records.iter().collect(),
@@ -124,19 +122,23 @@ impl Signer {
         let user = User::system("controller:certificate-signer");
         match step_executor::make(&self.pipeline, &user, step).await {
             Ok(_) => true,
-            // It has changed, or is gone: that is heard.
+            // The request changed or was deleted, which the watch will report.
             Err(status) if [404, 409].contains(&status.code) => true,
             Err(status) if status.code < 500 && status.code != 429 => {
                 let message = status.message;
                 tracing::error!(
                     name,
                     message,
-                    "what came of a request for a certificate is refused"
+                    "the API rejected the CertificateSigningRequest status update"
                 );
                 true
             }
             Err(status) => {
-                tracing::warn!(name, message = status.message, "a request for a certificate waits");
+                tracing::warn!(
+                    name,
+                    message = status.message,
+                    "cannot update the CertificateSigningRequest status, retrying"
+                );
                 false
             }
         }
@@ -154,8 +156,7 @@ fn judge(request: &Value, now: OffsetDateTime) -> SignDecision {
     }
     let signer = object::str_at(request, &["spec", "signerName"]).unwrap_or_default();
     if NODE_SIGNERS.contains(&signer) {
-        let why =
-            "nodes of Podium have their certificates by their identity keys, and need no request";
+        let why = "kubelet signers are not supported: Podium nodes obtain certificates with their identity keys";
         return SignDecision::Fail(why.to_owned());
     }
     if signer != CLIENT_SIGNER {
@@ -179,7 +180,7 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientCertRequest, String
     }
     let text = object::str_at(object, &["spec", "request"]).unwrap_or_default();
     let request = CertificateRequest::read(text).map_err(|error| error.to_string())?;
-    // People have theirs by their records, and lose them with those.
+    // User certificates are tied to Person objects, so that deleting the object revokes them.
     let reserved = [
         authentication::MASTERS,
         authentication::NODES,
@@ -188,7 +189,9 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientCertRequest, String
     ];
     let is_reserved = |group: &String| reserved.contains(&group.as_str());
     if let Some(group) = request.organizations().iter().find(|group| is_reserved(group)) {
-        return Err(format!("nobody is given the group {group} by a request"));
+        return Err(format!(
+            "the group {group} is reserved and cannot be granted through a certificate request"
+        ));
     }
     let seconds = object::i64_at(object, &["spec", "expirationSeconds"]);
     let life =

@@ -1,17 +1,17 @@
-//! The credential of a machine without an API of its own: by it, its node is a client of the API like any other, as
+//! Worker API client credential (the counterpart of kubelet TLS bootstrapping and certificate rotation). It authenticates the node as
 //! `system:node:<name>`.
 //!
 //! ```text
-//!  identity key ── proves the node ──► voter ── signs ──► certificate ─┐
-//!  a key made here, for one certificate ── PKCS#10 request ────────────┴─► identity/api on STATE
+//!  identity key ── authenticates ──► voter ── signs ──► certificate ─┐
+//!  new local key for each certificate ── PKCS#10 request ────────────┴─► identity/api on STATE
 //! ```
 //!
-//! The key never leaves the machine, and goes with its certificate: each renewal makes another. What is on the disk is whole,
-//! and of one pair, because it is one file. The machine's own parts do not need it: their calls go over sessions by the
-//! identity key ([`podium_uplink::worker`]), which no date ends, and by which an expired credential is renewed as well.
+//! The key never leaves the machine and is replaced at each renewal. The key and certificate share one file, so they are updated
+//! atomically. The node's own components do not need the credential: they use sessions authenticated by the identity key
+//! ([`podium_uplink::worker`]), which never expires and can also renew an expired credential.
 //!
-//! In the folder, readable by root alone: `node.pem` has the certificate and the key, `authority.pem` by whom the API's
-//! servers are certified, and `kubeconfig` names both. All is made anew when the authority changes.
+//! The files are readable only by root: `node.pem` holds the certificate and key, `authority.pem` holds the API servers' CA, and
+//! `kubeconfig` refers to both. All are regenerated when the CA changes.
 
 mod certificate;
 
@@ -32,20 +32,20 @@ use crate::ca::{NODE_LIFE, PublishedKeys};
 
 pub use certificate::{InvalidCredential, ValidCredential};
 
-/// Below the folder of the identity.
+/// Subdirectory of the identity directory.
 const FOLDER: &str = "api";
 const PAIR: &str = "node.pem";
 const AUTHORITY: &str = "authority.pem";
 const KUBECONFIG: &str = "kubeconfig";
 
-/// How often a keeper looks.
+/// Intervals of the credential reconciler.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalIntervals {
-    /// At a certificate that is fine; clocks jump, and looking costs nothing.
+    /// Check interval for a valid certificate. Polling is cheap and tolerates clock jumps.
     pub(crate) look: Duration,
-    /// After an attempt that reached nobody.
+    /// Retry delay when no voter is reachable.
     pub(crate) retry: Duration,
-    /// After one that was refused.
+    /// Retry delay after a rejection.
     pub(crate) refused: Duration,
 }
 
@@ -59,7 +59,7 @@ impl Default for RenewalIntervals {
     }
 }
 
-/// Keeps the credential: on the disk, and renewed.
+/// Stores and renews the node credential.
 pub struct CredentialRenewer {
     folder: PathBuf,
     node: String,
@@ -69,16 +69,16 @@ pub struct CredentialRenewer {
     pace: RenewalIntervals,
 }
 
-/// Why there is no new credential.
+/// An error from obtaining a credential.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoCredential {
-    #[error("make a key")]
+    #[error("cannot generate a key")]
     Key(#[source] rcgen::Error),
     #[error(transparent)]
     Certificate(#[from] NoCertificate),
-    #[error("the voter's certificate")]
+    #[error("the certificate issued by the voter is invalid")]
     Unfit(#[from] InvalidCredential),
-    #[error("write {path}")]
+    #[error("cannot write {path}")]
     Write {
         path: PathBuf,
         #[source]
@@ -87,7 +87,7 @@ pub(crate) enum NoCredential {
 }
 
 impl CredentialRenewer {
-    /// For the node of this name; `identity`: the folder of the machine's identity; `dial`: the way to voters.
+    /// Creates the reconciler for a node. `identity` is the identity directory, and `dial` connects to voters.
     pub fn new(
         identity: &Path,
         node: &str,
@@ -104,19 +104,19 @@ impl CredentialRenewer {
         }
     }
 
-    /// Keeps it for ever; `held` has the end of the certificate that is on the disk.
+    /// Runs forever, publishing the stored certificate's expiry through `held`.
     pub fn run(self, held: watch::Sender<Option<OffsetDateTime>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let renewal = Renewal::of(NODE_LIFE);
             let mut published = self.published.clone();
             published.mark_unchanged();
             let mut until = self.read().map(|held| held.until);
-            // When one came that has looked wrong ever since, by both clocks.
+            // Monotonic and wall-clock receipt time of a certificate that has been due ever since it arrived.
             let mut issued: Option<(Instant, OffsetDateTime)> = None;
             loop {
                 held.send_if_modified(|known| std::mem::replace(known, until) != until);
                 let now = (self.now)();
-                // By a clock that has been set since, it may be wrong for another reason: it is over.
+                // After a clock step the certificate may really have expired, so lift the rate limit.
                 issued = issued.filter(|(_, then)| {
                     now.unix_timestamp().abs_diff(then.unix_timestamp()) < 24 * 3600
                 });
@@ -138,7 +138,7 @@ impl CredentialRenewer {
                         }
                         Err(error) => {
                             let error = anyhow::Error::from(error);
-                            tracing::warn!("this node's certificate is not renewed: {error:#}");
+                            tracing::warn!("cannot renew this node's certificate: {error:#}");
                             self.pace.refused
                         }
                     },
@@ -151,7 +151,7 @@ impl CredentialRenewer {
         })
     }
 
-    /// What is on the disk, if it is a credential of this node by the authority as it is now.
+    /// Reads the stored credential if it belongs to this node and the current CA.
     pub fn read(&self) -> Option<ValidCredential> {
         let authority_pem = self.published.borrow().authority_pem.clone();
         if atomic_file::read(&self.folder.join(AUTHORITY)).ok()?? != authority_pem.as_bytes() {
@@ -165,12 +165,12 @@ impl CredentialRenewer {
             held.transpose().map_err(|error| error.to_string())
         });
         held.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), error, "the credential is made anew");
+            tracing::warn!(path = %path.display(), error, "the node credential is invalid and will be regenerated");
             None
         })
     }
 
-    /// Makes a key, has it certified, and keeps both.
+    /// Generates a key, obtains a certificate and stores both.
     pub(crate) async fn renew(&self) -> Result<ValidCredential, NoCredential> {
         let key = KeyPair::generate().map_err(NoCredential::Key)?;
         let request = CertificateParams::default().serialize_request(&key);

@@ -1,6 +1,6 @@
-//! Certificates of this node's pods: a key, a PodCertificateRequest for it, and what its signer has answered.
+//! PodCertificateRequest client for this node's pods: generates a key, creates the request and reads the signer's response.
 //!
-//! When that is done, and what becomes of it, is the agent's to say. The calls are those that every voter knows.
+//! The node agent decides when to request certificates and how to use them. Only API calls that every voter supports are used.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,13 +17,12 @@ use podium_types::{ObjectKey, Step, object};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 
-/// So much of a key's fingerprint is the name of its request: 96 bits.
+/// Length of the key fingerprint prefix that names a request: 96 bits.
 const NAME_LETTERS: usize = 24;
-/// What stands before the seed of an Ed25519 key in version 1 of PKCS#8 (RFC 8410, section 7). `ring` would write version 2, which the
-/// OpenSSL of many images does not read.
+/// PKCS#8 v1 prefix for an Ed25519 seed (RFC 8410, section 7). `ring` would write v2, which OpenSSL in many images cannot read.
 const ED25519_HEAD: [u8; 16] = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
 
-/// Where the agent has its pods' certificates from.
+/// The node agent's source of pod certificates.
 pub struct PodCertificates {
     pub client: SharedClient,
     /// This node's name.
@@ -62,7 +61,7 @@ impl PodCertificates {
         });
         let resource = resources::POD_CERTIFICATE_REQUESTS;
         match self.client.call(Step::Create { resource, object }).await {
-            // Otherwise the call was made twice, as its answer was lost.
+            // AlreadyExists means that the call was retried after a lost response.
             Err(refusal) if !refusal.is("AlreadyExists") => Err(failed(refusal)),
             Ok(_) | Err(_) => Ok(SubmittedRequest { name, key: key.serialize_pem() }),
         }
@@ -95,7 +94,7 @@ fn failed(error: impl std::fmt::Display) -> CertificateError {
     CertificateError(error.to_string())
 }
 
-/// A key, and a request in DER that says nothing but that this node has it.
+/// Generates a key and a DER request that only proves possession.
 fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
     let key = match key_type {
         "ECDSAP256" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
@@ -105,7 +104,11 @@ fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
             getrandom::fill(&mut seed).map_err(failed)?;
             KeyPair::try_from([&ED25519_HEAD[..], &seed[..]].concat())
         }
-        other => return Err(CertificateError(format!("keyType: this node makes no {other:?}"))),
+        other => {
+            return Err(CertificateError(format!(
+                "keyType: {other:?} is not supported on this node"
+            )));
+        }
     };
     let key = key.map_err(failed)?;
     let mut params = CertificateParams::default();
@@ -114,7 +117,7 @@ fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
     Ok((key, request.der().to_vec()))
 }
 
-/// Both times are of other clocks than this machine's, which may show another.
+/// Parses the signer's response. The refresh delay is the difference of two remote timestamps, because the local clock may differ.
 fn answer_of(request: &Value) -> Result<SignerResponse, CertificateError> {
     let status = &request["status"];
     let Some(condition) = object::list_at(status, &["conditions"]).first() else {

@@ -1,7 +1,7 @@
-//! Tokens of ServiceAccounts on this node: a voter makes the keys that sign them, and every node fetches those of its pods.
+//! ServiceAccount tokens: voters create the signing keys, and each node fetches its pods' tokens (TokenRequest).
 //!
-//! A cluster gives tokens, and mounts them into pods, from the moment at which it has keys. One that was made by a version without
-//! tokens gets its keys when all of its nodes know how to mount them: a pod that has such a volume can run on no other.
+//! A cluster issues and mounts tokens as soon as it has signing keys. A cluster created by a version without tokens gets keys only when all
+//! nodes can mount them, because a pod with a token volume cannot run on other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +17,24 @@ use tokio::sync::watch;
 
 use crate::ca::PublishedKeys;
 
-/// What nodes say of themselves that can mount tokens, in `status.declaredFeatures`.
+/// The entry in `status.declaredFeatures` of nodes that can mount tokens.
 pub const FEATURE: &str = "ServiceAccountTokens";
-/// Until it is looked again whether all nodes know tokens.
+/// Interval between checks that all nodes support tokens.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// Makes the cluster's keys for tokens unless there are some. Returns soon; where nodes do not know tokens yet, it goes on by itself.
+/// Creates the token-signing keys if needed. Returns promptly, and retries in the background while some nodes lack support.
 pub async fn prepare(store: Arc<dyn StoreHandle>) {
     if !ensure_keys(&*store).await {
         tokio::spawn(async move {
             while !ensure_keys(&*store).await {
                 tokio::time::sleep(LOOK).await;
             }
-            tracing::info!("the cluster gives tokens of ServiceAccounts from now on");
+            tracing::info!("the cluster now issues ServiceAccount tokens");
         });
     }
 }
 
-/// Tries once; whether there are keys now.
+/// Makes one attempt. Returns whether the keys exist.
 async fn ensure_keys(store: &dyn StoreHandle) -> bool {
     if tokens::are_given(&store.local()) {
         return true;
@@ -43,7 +43,7 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
         Ok(view) if tokens::are_given(&view) => return true,
         Ok(view) => view,
         Err(error) => {
-            tracing::debug!(%error, "the cluster's keys for tokens are not known yet");
+            tracing::debug!(%error, "cannot read the token-signing keys yet");
             return false;
         }
     };
@@ -54,23 +54,23 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
     let made = getrandom::fill(&mut id).map_err(|_| KeyError::Made);
     let made = made.and_then(|()| tokens::beginning(TransactionId(u128::from_le_bytes(id))));
     match made {
-        // If it was refused, another voter has made them.
+        // A failed guard means that another voter created the keys.
         Ok(transaction) => store.submit(transaction).await.is_ok(),
         Err(error) => {
-            tracing::error!(%error, "no tokens can be given");
+            tracing::error!(%error, "cannot generate the token-signing keys");
             false
         }
     }
 }
 
-/// Whether every node of ours can mount tokens. One that has said nothing yet is new, and can.
+/// Whether every Podium node can mount tokens. A node without status is new, so it can.
 fn know_tokens(view: &View) -> bool {
     let all = ObjectKey::prefix(&resources::NODES, None);
     let nodes = view.range(&all).map(|record| serde_json::from_slice::<Value>(&record.value));
     !nodes.filter_map(Result::ok).any(|node| lacks(&node, FEATURE))
 }
 
-/// Whether a Node is of a version of ours without a feature.
+/// Whether a Node runs a Podium version that lacks the feature.
 pub(crate) fn lacks(node: &Value, feature: &str) -> bool {
     let version = object::str_at(node, &["status", "nodeInfo", "kubeletVersion"]);
     let features = object::list_at(node, &["status", "declaredFeatures"]);
@@ -78,10 +78,10 @@ pub(crate) fn lacks(node: &Value, feature: &str) -> bool {
         && !features.contains(&json!(feature))
 }
 
-/// Where the agent has its pods' tokens from.
+/// The node agent's source of pod tokens.
 pub struct PodTokens {
     pub client: SharedClient,
-    /// Says which keys count.
+    /// Lists the valid signing keys.
     pub published: watch::Receiver<PublishedKeys>,
 }
 
@@ -106,7 +106,8 @@ impl TokenSource for PodTokens {
             }});
             let answer = self.client.token(&account, request).await;
             let answer = answer.map_err(|refusal| TokenError(refusal.message))?;
-            token_of(&answer).ok_or_else(|| TokenError("the API has given no token".to_owned()))
+            token_of(&answer)
+                .ok_or_else(|| TokenError("the TokenRequest response contains no token".to_owned()))
         })
     }
 
@@ -115,7 +116,7 @@ impl TokenSource for PodTokens {
     }
 }
 
-/// The voter's clock has made both times: this machine's may show another.
+/// Parses the token. Its lifetime is the difference of two voter timestamps, because the local clock may differ.
 fn token_of(answer: &Value) -> Option<PodToken> {
     let text = object::str_at(answer, &["status", "token"])?.to_owned();
     let until = object::at(answer, &["status", "expirationTimestamp"]);
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_cluster_has_keys_at_once_and_the_same_for_ever() {
+    async fn new_cluster_creates_signing_keys_exactly_once() {
         let store = EphemeralStore::default();
         let keys = || store.local().get(tokens::KEY).map(|record| record.value.clone());
         let both = tokio::join!(ensure_keys(&store), ensure_keys(&store));
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_cluster_gives_tokens_when_all_its_nodes_can_mount_them() {
+    async fn upgraded_cluster_issues_tokens_once_all_nodes_support_them() {
         let store = EphemeralStore::default();
         put(&store, 1, "n1", &json!([FEATURE])).await;
         put(&store, 2, "n2", &json!(null)).await;

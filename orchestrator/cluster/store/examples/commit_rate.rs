@@ -1,11 +1,10 @@
-//! How many transactions a second are committed, on real files: 1 and 3 members in one process,
-//! 1 and 64 clients, values of 1 KiB. And how long none is when the leader of 3 goes.
+//! Store benchmark on real files: commit throughput for 1 and 3 in-process members with 1 and 64 clients and 1 KiB values, and write
+//! downtime when the leader of 3 is lost.
 //!
-//! `cargo run --release -p podium-store --example commit_rate -- [folder] [seconds]`; with COMMIT_RATE_PLAIN set, only numbers,
-//! times in milliseconds.
+//! Run `cargo run --release -p podium-store --example commit_rate -- [directory] [seconds]`. With COMMIT_RATE_PLAIN set, it prints only
+//! numbers, with times in milliseconds.
 //!
-//! The members share one disk and the machine's cores, as etcd's do in the comparison that
-//! docs/benchmarks.md describes. The network between them is a function call.
+//! The members share one disk and the same CPUs, as etcd's do in the comparison in docs/benchmarks.md. The network is a function call.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -28,7 +27,7 @@ type TokioStore = Store<TokioRuntime>;
 #[derive(Debug, Default)]
 struct LocalNetwork {
     members: Mutex<BTreeMap<MemberId, TokioStore>>,
-    /// Nothing goes to or from this member, and nobody is told.
+    /// Traffic to and from this member is silently dropped.
     silent: Mutex<Option<MemberId>>,
 }
 
@@ -89,7 +88,7 @@ async fn start(count: u64, folder: &Path) -> (Arc<LocalNetwork>, Vec<TokioStore>
     (wire, stores)
 }
 
-/// Whom all follow, as soon as there is one.
+/// Waits until all members agree on a leader and returns it.
 async fn leader(stores: &[TokioStore]) -> TokioStore {
     loop {
         let leads = |store: &&TokioStore| store.status().role == Role::Leader;
@@ -111,7 +110,7 @@ fn transaction(client: u64, value: Bytes) -> Transaction {
     Transaction { id: TransactionId(u128::from(number)), guards: Vec::new(), operations }
 }
 
-/// Commits a second, and the median and 99th percentile of a commit's time.
+/// Returns commits per second and the median and p99 commit latency.
 async fn measure(leader: &TokioStore, clients: u64, span: Duration) -> (f64, Duration, Duration) {
     let value = Bytes::from(vec![7; 1024]);
     let begun = Instant::now();
@@ -138,7 +137,7 @@ async fn measure(leader: &TokioStore, clients: u64, span: Duration) -> (f64, Dur
     (rate, times[times.len() / 2], times[times.len() * 99 / 100])
 }
 
-/// How long no write is answered when the leader falls silent or hands over, while one begins every 10 ms at each of the others.
+/// Measures write downtime when the leader is partitioned or transfers leadership. Each other member starts a write every 10 ms.
 async fn gap(wire: &LocalNetwork, stores: &[TokioStore], silent: bool) -> Duration {
     let leader = leader(stores).await;
     let id = leader.status().member;
@@ -188,9 +187,9 @@ async fn main() {
     let seconds = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(5);
     println!("members clients  commits/s  median     p99        resident");
     for count in [1, 3] {
-        // A folder for each: files of the last may still be made while its tasks end.
+        // One directory per run, because the previous run's tasks may still create files.
         let folder = folder.join(count.to_string());
-        // Left over from a run that was interrupted, or nothing.
+        // Remove leftovers of an interrupted run.
         let _ = std::fs::remove_dir_all(&folder);
         let (wire, stores) = start(count, &folder).await;
         let leader = leader(&stores).await;

@@ -1,4 +1,4 @@
-//! What a member is told when it starts.
+//! Store member configuration.
 
 use std::time::Duration;
 
@@ -10,26 +10,25 @@ use crate::planted_bugs::Bugs;
 /// One member's settings.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Who this is. Belongs to the disk: another id on the same disk is an error.
+    /// The member ID. It is bound to the disk: opening the disk with another ID fails.
     pub member: MemberId,
-    /// How long things may take.
     pub timings: Timings,
-    /// How much past is kept for watches and views.
+    /// History retention for watches and past views.
     pub history: HistoryLimits,
-    /// How the log is kept.
+    /// Log segment and snapshot thresholds.
     pub log: LogLimits,
-    /// What it takes to encrypt the log and the snapshots.
+    /// Encryption at rest for the log and snapshots.
     pub encryption: Option<Encryption>,
-    /// What this program understands. Only tests set another than [`FeatureLevel::SUPPORTED`]…
+    /// The highest feature level understood. Only tests override [`FeatureLevel::SUPPORTED`].
     pub supports: FeatureLevel,
-    /// …and what it announces, another than [`FeatureLevel::OFFERED`]: they run other versions of this program.
+    /// The feature level announced. Only tests override [`FeatureLevel::OFFERED`], to emulate other versions.
     pub offers: FeatureLevel,
-    /// Mistakes to make, for the simulator.
+    /// Injected bugs, for the simulator.
     pub bugs: Bugs,
 }
 
 impl Config {
-    /// The settings that ship, but for [`Config::encryption`]: when that may begin, only the machine knows.
+    /// Returns production defaults, except for [`Config::encryption`]: only the caller knows when encryption may start.
     #[must_use]
     pub fn new(member: MemberId) -> Self {
         Self {
@@ -45,32 +44,32 @@ impl Config {
     }
 }
 
-/// How long things may take.
+/// Store timeouts and intervals.
 #[derive(Debug, Clone, Copy)]
 pub struct Timings {
-    /// How often a leader is heard.
+    /// Leader heartbeat interval.
     pub heartbeat: Duration,
-    /// How long whoever asks for votes waits for them. An election that nobody won is repeated after a random time between this…
+    /// How long a candidate waits for votes. Also the lower bound of the random delay before a failed election is retried.
     pub election_min: Duration,
-    /// …and this, which is also the leader's lease: who heard the leader within that time votes for nobody else. When it is over,
-    /// the voters ask in turns (`store::succession`).
+    /// Upper bound of the election retry delay, and the leader lease: a member that heard from the leader within this time rejects other
+    /// candidates. After it expires, voters campaign in a fixed order (`store::succession`).
     pub election_max: Duration,
-    /// How long one part of a snapshot may take to arrive.
+    /// Timeout for one snapshot chunk.
     pub snapshot_part: Duration,
-    /// How long a read or a write may take before its caller is told that it is unknown.
+    /// Timeout after which a read or write reports an unknown outcome.
     pub request: Duration,
-    /// How long the history is kept at least…
+    /// Minimum history retention.
     pub history: Duration,
-    /// …and how often the leader says what has become older. Together under 10 minutes.
+    /// Interval at which the leader proposes compaction. Together with the retention it is under 10 minutes.
     pub compaction: Duration,
-    /// How often a member looks after itself: snapshots, a full disk, damage.
+    /// Interval of background maintenance: snapshots, disk-full handling and repair.
     pub maintenance: Duration,
 }
 
 impl Default for Timings {
-    /// A leader is given up when six heartbeats are missing: whoever comes next takes writes within a second of the last, and neither a
-    /// processor that is gone for a third of a second nor a message that TCP repeats (200 ms) deposes anybody. To vote is to
-    /// sync twice, for which half a second is enough on slow disks too. Kubernetes' default for compaction (5 minutes).
+    /// A leader is replaced after six missed heartbeats. Writes resume within a second, yet neither a CPU stall of a third of a second nor
+    /// a TCP retransmission (200 ms) causes an election. A vote takes two fsyncs, which fit in 500 ms even on slow disks. History retention
+    /// is Kubernetes' compaction default of 5 minutes.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -85,28 +84,26 @@ impl Default for Timings {
     }
 }
 
-/// How the log is kept for a state of up to 8 MiB; see [`LogLimits::for_state`].
+/// Log limits for a state of up to 8 MiB; see [`LogLimits::for_state`].
 #[derive(Debug, Clone, Copy)]
 pub struct LogLimits {
-    /// The size of one file of the log. All of it is reserved at once, so it is also how much of
-    /// the disk an idle log takes.
+    /// Size of a log segment. Segments are preallocated, so this is also the disk usage of an idle log.
     pub segment_bytes: u64,
-    /// A snapshot is made when the log has grown by this much…
+    /// Log growth in bytes that triggers a snapshot.
     pub snapshot_bytes: u64,
-    /// …or by so many records since the last. The log is kept in memory too, so these also bound
-    /// that.
+    /// Log growth in entries that triggers a snapshot. Both thresholds also bound the in-memory log.
     pub snapshot_records: u64,
-    /// How many records behind a snapshot are kept, for members that are only a little behind.
+    /// Number of entries retained before a snapshot, for slightly lagging members.
     pub keep_records: u64,
 }
 
 impl LogLimits {
-    /// Up to this size a state is written whenever the fixed limits say so.
+    /// Up to this state size, the limits are not scaled.
     const SMALL_STATE_BYTES: u64 = 8 * 1024 * 1024;
 
-    /// The limits for a state of this size: they grow with it. By those that ship, a snapshot is made when the log has half the
-    /// state's bytes. So snapshots cost the disk about twice what was changed, however large the state is, and the log keeps at most half
-    /// as much again in memory; less where it only has the values that the state has too.
+    /// Scales the limits to the state size. With the defaults, a snapshot is taken when the log reaches half the state's size. Snapshots
+    /// thus write about twice the changed bytes at any state size. The in-memory log adds at most half the state's size, and less where
+    /// they share values.
     #[must_use]
     pub fn for_state(self, state_bytes: u64) -> Self {
         let grown = |limit: u64| {

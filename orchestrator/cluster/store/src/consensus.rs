@@ -1,7 +1,6 @@
-//! What openraft is told about us, and the way between its types and ours.
+//! openraft type configuration, and conversions between its types and the store's.
 //!
-//! Elsewhere: the log it appends to ([`crate::log`]), the machine it drives
-//! ([`machine`]), and the network it speaks over ([`network`]).
+//! See also the log ([`crate::log`]), the state machine ([`state_machine`]) and the network ([`network`]).
 
 pub(crate) mod network;
 pub(crate) mod state_machine;
@@ -20,7 +19,7 @@ use crate::format::{v1, v2};
 use crate::member::{Member, MemberId, Membership};
 use crate::state::{Command, Position, Reply};
 
-/// One leader per term: an election decides, rather than the larger id.
+/// Standard Raft semantics: one leader per term, chosen by election and not by the higher ID.
 pub(crate) type LeaderId = leader_id_std::LeaderId<u64, MemberId>;
 pub(crate) type Term = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<Term>;
@@ -31,7 +30,7 @@ pub(crate) type RaftMembership = openraft::Membership<MemberId, Member>;
 pub(crate) type StoredMembership = openraft::StoredMembership<Term, MemberId, Member>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<Term, MemberId, Member>;
 
-/// Openraft's types, chosen, on the runtime `R`.
+/// The openraft type configuration for runtime `R`.
 pub(crate) struct TypeConfig<R>(PhantomData<fn() -> R>);
 
 impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
@@ -56,7 +55,7 @@ impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type ErrorSource = BoxedErrorSource;
 }
 
-// Openraft asks these of a type that has no value worth comparing; a derive would ask them of R.
+// openraft requires these traits on the marker type. Deriving them would add bounds on R.
 impl<R> fmt::Debug for TypeConfig<R> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("TypeConfig")
@@ -113,13 +112,13 @@ pub(crate) fn membership(membership: &RaftMembership) -> Membership {
     Membership { members, voters: membership.get_joint_config().clone() }
 }
 
-/// A voter that is not among the members, which no leader writes, becomes one without a key.
+/// A voter missing from the member list, which no leader writes, is added with an empty key.
 pub(crate) fn raft_membership(membership: &Membership) -> RaftMembership {
     let mut members = membership.members.clone();
     for id in membership.voters.iter().flatten() {
         members.entry(*id).or_insert_with(|| Member { id: *id, public_key: Vec::new() });
     }
-    // What is left to be refused is a membership without voters: that of a blank member.
+    // The only remaining error is a membership without voters, as on an uninitialised member.
     RaftMembership::new(membership.voters.clone(), members).unwrap_or_default()
 }
 
@@ -151,7 +150,7 @@ fn payload_from_v1(payload: v1::Payload) -> Payload {
     }
 }
 
-/// About how many bytes an entry takes, in memory and in a message.
+/// Estimates an entry's size in memory and on the wire.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     use crate::record::Operation;
     let payload = match &entry.payload {

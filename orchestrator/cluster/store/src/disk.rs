@@ -1,17 +1,13 @@
-//! The disk as the store sees it: one flat folder of files.
+//! Disk abstraction for the store: one flat directory of files.
 //!
-//! [`os`] is the real one. The simulator brings its own, which tears, delays and flips what it
-//! was not told to sync. The rules that both keep, and that the store is built on:
+//! [`os`] is the real implementation. The simulator's tears, delays and corrupts unsynced data. Both follow this contract:
 //!
-//! - What was written is durable once [`DiskFile::sync`] of that file has answered `Ok`. Before
-//!   that, after a power cut any subset of the written bytes may be there.
-//! - That a file exists, was renamed or removed is durable once [`Disk::sync_names`] has answered.
-//!   A rename happens whole or not at all.
-//! - An open file stays readable after it was removed or replaced under its name.
-//! - What passes by itself ([`passes`]) leaves what was there before untouched, except that the file
-//!   may have grown by zeros: a lack of room is [`std::io::ErrorKind::StorageFull`] (or
-//!   `QuotaExceeded`), one of descriptors has the system's number.
-//! - A sync never fails so: after a failed one nobody knows what is there, whatever the reason was.
+//! - Writes are durable once [`DiskFile::sync`] on that file returns `Ok`. Before that, any subset of the bytes may survive a power loss.
+//! - Creating, renaming or removing a file is durable once [`Disk::sync_names`] returns. Renames are atomic.
+//! - An open file stays readable after it is removed or replaced.
+//! - A transient error ([`passes`]) leaves existing data untouched, although the file may have been extended with zeros. Lack of space is
+//!   [`std::io::ErrorKind::StorageFull`] (or `QuotaExceeded`); descriptor exhaustion carries its errno.
+//! - A sync error is never transient: whatever the cause, the file's contents are unknown afterwards.
 
 pub mod memory;
 pub mod os;
@@ -23,30 +19,30 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-/// A folder that belongs to one store alone. Names hold no separator.
+/// A directory owned by one store. File names contain no path separators.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// Opens a file for reading and writing; `None` if there is none.
     fn open(&self, name: &str) -> BoxFuture<'_, io::Result<Option<Arc<dyn DiskFile>>>>;
 
-    /// Makes an empty file, instead of any that has the name.
+    /// Creates an empty file, replacing any existing one.
     fn create(&self, name: &str) -> BoxFuture<'_, io::Result<Arc<dyn DiskFile>>>;
 
-    /// Gives a file another name, instead of any that has it.
+    /// Renames a file, replacing any existing target.
     fn rename(&self, from: &str, to: &str) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Removes a file. It is no error if there is none.
+    /// Removes a file if it exists.
     fn remove(&self, name: &str) -> BoxFuture<'_, io::Result<()>>;
 
-    /// All names, in order.
+    /// Lists all file names, sorted.
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>>;
 
-    /// Makes what was created, renamed and removed durable.
+    /// Syncs the directory, making creations, renames and removals durable.
     fn sync_names(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 
 /// One open file.
 pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
-    /// Its length in bytes.
+    /// Returns the file size in bytes.
     fn length(&self) -> BoxFuture<'_, io::Result<u64>>;
 
     /// Up to `length` bytes from `offset`; fewer only at the end of the file.
@@ -55,11 +51,9 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// Writes all bytes at `offset`, growing the file as far as needed.
     fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Fills the file with zeros up to `length` and makes sure that the room is really there:
-    /// writes below `length` do not fail for a lack of it. Never shortens.
+    /// Preallocates the file with zeros up to `length`, so that writes below `length` cannot run out of space. Never shrinks the file.
     fn reserve(&self, length: u64) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Cuts the file.
     fn truncate(&self, length: u64) -> BoxFuture<'_, io::Result<()>>;
 
     /// Makes everything that was written durable.
@@ -74,12 +68,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     }
 }
 
-/// The system has as many open files as it may (`ENFILE`)…
+/// `ENFILE`: the system-wide open file limit is reached.
 const SYSTEM_OPENS_NO_MORE: i32 = 23;
-/// …or this process has (`EMFILE`). The numbers are Linux's on every architecture; the standard library has no name for them.
+/// `EMFILE`: the process's open file limit is reached. The value is the same on all Linux architectures, and the standard library has no
+/// name for it.
 pub(crate) const PROCESS_OPENS_NO_MORE: i32 = 24;
 
-/// Whether an error says that something is lacking for now, rather than that the disk is broken.
+/// Whether an error is transient resource exhaustion rather than a disk failure.
 pub(crate) fn passes(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory)

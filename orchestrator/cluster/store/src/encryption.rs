@@ -1,17 +1,17 @@
-//! The keys with which one member encrypts its log and its snapshots (ChaCha20-Poly1305, RFC 8439).
+//! Encryption at rest: per-member keys for the log and snapshots (ChaCha20-Poly1305, RFC 8439).
 //!
 //! ```text
-//!   one key ── a new one is durable ──► two: all that is written has the new one
-//!      ▲                                  │ the log goes on in a new file; a snapshot covers the old ones; they are removed
-//!      └──── the former is overwritten ◄──┘ (`store::rotation`)
+//!   one key ── a new key is durable ──► two keys: all writes use the new one
+//!      ▲                                  │ start a new log segment, take a snapshot, remove the old segments
+//!      └──── overwrite the old key ◄──────┘ (`store::rotation`)
 //! ```
 //!
-//! They are the member's own and never leave its disk: what travels is in the clear within the transport. They lie in one small file
-//! that is overwritten in its place, so whatever a key was used for is gone with it, in blocks that the file system has freed too.
-//! What keeps that file from a thief is the disk below it (docs/at-rest.md).
+//! Keys never leave the member's disk; replicated data is protected only by the transport. They are stored in one small file that is
+//! overwritten in place, so erasing a key also makes freed disk blocks unreadable. The underlying disk protects that file against theft
+//! (docs/at-rest.md).
 //!
-//! Invariants: a key is durable before it is used; it is overwritten only when no file that will be read again needs it; no nonce is
-//! used twice, as each run counts them from a random one.
+//! Invariants: a key is durable before it is used. It is overwritten only when no live file needs it. No nonce is reused, because each
+//! process counts up from a random one.
 
 pub(crate) mod file;
 
@@ -29,38 +29,35 @@ use crate::format::{self, v3};
 use crate::two_slot_file::{self, PLACE_BYTES};
 
 const NAME: &str = "keys";
-/// What encrypting adds: a nonce in front, a tag behind.
+/// Encryption overhead: a leading nonce and a trailing tag.
 const OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
-/// What a member needs to have keys. Without it, it neither writes nor reads what is encrypted.
+/// Encryption settings. Without them a member can neither write nor read encrypted data.
 #[derive(Debug, Clone, Copy)]
 pub struct Encryption {
-    /// Fills with bytes that nobody can guess: [`Encryption::system_random`], or the simulator's.
+    /// Source of cryptographic randomness: [`Encryption::system_random`], or the simulator's.
     pub random: fn(&mut [u8]) -> io::Result<()>,
-    /// The time, in seconds since 1970, if a member with a blank disk is to get one before it writes anything. Otherwise it writes in the
-    /// clear until [`Store::rotate_key`](crate::Store::rotate_key): a version before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel)
-    /// can read that.
+    /// If set, a member with an empty disk creates a key dated at this Unix time before its first write. Otherwise it writes plaintext
+    /// until [`Store::rotate_key`](crate::Store::rotate_key), which versions before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can
+    /// read.
     pub begins_seconds: Option<u64>,
 }
 
 impl Encryption {
-    /// The kernel's random bytes.
-    ///
-    /// # Errors
-    /// It has none.
+    /// Fills the buffer from the kernel's random number generator.
     pub fn system_random(bytes: &mut [u8]) -> io::Result<()> {
-        SystemRandom::new().fill(bytes).map_err(|_| io::Error::other("there are no random bytes"))
+        SystemRandom::new().fill(bytes).map_err(|_| io::Error::other("cannot read random bytes"))
     }
 }
 
-/// The key that a member writes with.
+/// The status of a member's current encryption key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyStatus {
-    /// Each is higher than the one before.
+    /// Increases with each rotation.
     pub number: u64,
-    /// When it was made, since 1970.
+    /// Creation time, in Unix seconds.
     pub made_seconds: u64,
-    /// Whether all files have it, and the one before it is gone.
+    /// Whether all files use this key and the previous key is erased.
     pub alone: bool,
 }
 
@@ -97,7 +94,7 @@ impl Key {
         std::array::from_fn(|at| bytes[at])
     }
 
-    /// Appends `clear`, encrypted. It is decrypted only for the same `place`.
+    /// Appends the encryption of `clear`, with `place` as associated data.
     pub(crate) fn encrypt(&self, place: &[u8], clear: &[u8], out: &mut Vec<u8>) {
         let nonce = self.nonce();
         out.reserve(clear.len() + OVERHEAD_BYTES);
@@ -109,14 +106,14 @@ impl Key {
         out.extend_from_slice(tag.expect("a frame is far below 256 GiB").as_ref());
     }
 
-    /// None if it is not what this key has encrypted for this place.
+    /// Returns `None` if authentication with this key and associated data fails.
     pub(crate) fn decrypt<'a>(&self, place: &[u8], bytes: &'a mut [u8]) -> Option<&'a [u8]> {
         let (nonce, rest) = bytes.split_first_chunk_mut()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         self.cipher.open_in_place(nonce, Aad::from(place), rest).ok().map(|clear| &*clear)
     }
 
-    /// The content of an entry of the log, as it is written.
+    /// Encrypts the content of a log entry.
     pub(crate) fn encrypt_entry(&self, content: &v3::Content) -> Bytes {
         let clear = postcard::to_extend(content, Vec::new());
         let mut out = Vec::new();
@@ -125,15 +122,15 @@ impl Key {
     }
 }
 
-/// The place of all entries: each says its position itself.
+/// Associated data shared by all log entries, since each contains its own position.
 const ENTRY: &[u8] = b"entry";
 
-/// The keys of one member; by default it can have none.
+/// A member's key ring. The default has encryption disabled.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     encryption: Option<Encryption>,
     held: Mutex<Option<KeyState>>,
-    /// Locked while they change.
+    /// Locked while the keys change.
     file: futures::lock::Mutex<Option<Arc<dyn DiskFile>>>,
 }
 
@@ -155,7 +152,7 @@ impl KeyState {
 }
 
 impl Keys {
-    /// Reads them, and mends their file.
+    /// Loads the keys and repairs the key file.
     pub(crate) async fn open(
         disk: &dyn Disk,
         encryption: Option<Encryption>,
@@ -165,7 +162,7 @@ impl Keys {
             two_slot_file::open(disk, NAME, |keys: &v3::Keys| keys.sequence).await?;
         let keys = Self { encryption: Some(encryption), ..Self::default() };
         if let Some(written) = written {
-            let failed = |error| StoreError::disk("mending the keys", error);
+            let failed = |error| StoreError::disk("repairing the key file", error);
             two_slot_file::mend(&*file, place(&written)).await.map_err(failed)?;
             *keys.held() = Some(KeyState::new(written, &encryption).map_err(failed)?);
         }
@@ -177,7 +174,7 @@ impl Keys {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The one to write with.
+    /// Returns the key for new writes.
     pub(crate) fn current(&self) -> Option<Arc<Key>> {
         self.held().as_ref().map(|held| held.current.clone())
     }
@@ -196,18 +193,18 @@ impl Keys {
         held.former.iter().chain([&held.current]).find(|key| key.number() == number).cloned()
     }
 
-    /// What an entry of the log says; none if no key here opens it.
+    /// Decrypts a log entry, or returns `None` if no local key can.
     pub(crate) fn decrypt_entry(&self, entry: v3::Entry) -> Option<v3::Content> {
         let mut bytes = Vec::from(entry.content);
         postcard::from_bytes(self.numbered(entry.key)?.decrypt(ENTRY, &mut bytes)?).ok()
     }
 
-    /// Makes a new key the current one, with at least this number; unless the one before the current one is still there.
-    /// `blank`: there is no file yet that it would replace.
+    /// Adds a new current key with at least this number. Does nothing while the previous key still exists. `blank` means that there are no
+    /// files to re-encrypt.
     pub(crate) async fn add(&self, least: u64, made_seconds: u64, blank: bool) -> io::Result<()> {
         let file = self.file.lock().await;
         let (Some(file), Some(encryption)) = (&*file, &self.encryption) else {
-            return Err(io::Error::other("this member was not set up to have keys"));
+            return Err(io::Error::other("encryption is not configured for this member"));
         };
         let before = self.held().as_ref().map(|held| held.written.clone());
         let (sequence, next, former) = match before {
@@ -223,7 +220,7 @@ impl Keys {
         self.keep(&**file, v3::Keys { sequence, current, former }, encryption).await
     }
 
-    /// Overwrites the key before the current one. No file may need it any more.
+    /// Erases the previous key. No file may still need it.
     pub(crate) async fn forget_former(&self) -> io::Result<()> {
         let file = self.file.lock().await;
         let written = self.held().as_ref().map(|held| held.written.clone());
@@ -248,18 +245,14 @@ impl Keys {
     }
 }
 
-/// A whole place, so that nothing is left of a longer frame.
+/// Pads the frame to a whole slot, so that no part of a longer frame survives.
 fn place(written: &v3::Keys) -> Bytes {
     let mut frame = format::to_vec(written);
     frame.resize(PLACE_BYTES as usize, 0);
     frame.into()
 }
 
-/// Makes a disk blank on which no member runs. Its keys are overwritten first, so that nothing can be read of the blocks that are freed.
-/// If this is cut short it has to be done again.
-///
-/// # Errors
-/// The disk's.
+/// Erases a stopped member's disk. The keys are overwritten first, so that freed blocks are unreadable. Must be repeated if interrupted.
 pub async fn erase(disk: &dyn Disk) -> io::Result<()> {
     if let Some(keys) = disk.open(NAME).await? {
         keys.write_synced(0, vec![0; keys.length().await? as usize].into()).await?;

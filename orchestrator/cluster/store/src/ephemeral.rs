@@ -1,6 +1,6 @@
-//! A store of one member without a log: the same state, history and watches, and nothing kept.
+//! In-memory, single-member store without a log, for tests of higher layers.
 //!
-//! For tests of what stands above the store. Every call is answered at once.
+//! It has the real state, history and watches, persists nothing and completes every call immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use crate::state::{Command, Position};
 use crate::view::View;
 use crate::watch::Watch;
 
-/// See the module. Clones are the same store.
+/// An in-memory store. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct EphemeralStore {
     replica: Arc<Replica>,
@@ -33,14 +33,13 @@ impl Default for EphemeralStore {
 }
 
 impl EphemeralStore {
-    /// An empty store with this much history.
+    /// Creates an empty store with these history limits.
     #[must_use]
     pub fn new(limits: HistoryLimits) -> Self {
         Self { replica: Replica::new(limits, Bugs::NONE), index: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// Forgets the history up to and including a revision, as the leader of a real store does
-    /// after some minutes.
+    /// Compacts the history up to and including a revision, as a real leader does after a few minutes.
     pub fn compact(&self, before: Revision) {
         self.apply(&Command::Compact { before });
     }

@@ -1,12 +1,11 @@
-//! Eras: what keeps a store that was founded anew apart from what is left of the one before.
+//! Recovery epochs, which fence a recovered store off from the remains of the old cluster.
 //!
-//! An era is the upper half of a term. Only a survivor that founds the store anew begins one, see `store::refound`, so whatever the new
-//! store writes comes behind all that the old one did. No member goes to a later era because of a message: whoever hears of one
-//! knows that the cluster has gone on without it. It takes part in nothing any more, notes that on its disk, and comes back with a blank
-//! one or not at all.
+//! The epoch is the upper half of the Raft term. Only quorum recovery on a survivor starts a new one (see `store::refound`), so all new
+//! writes order after all old ones. A member never adopts a later epoch from a message. Seeing one means that the cluster was recovered
+//! without it: the member stops participating, persists that fact and can rejoin only with an empty store.
 //!
-//! Voters of an earlier era that come back together would elect each other in the moment before they hear of it. So a voter that was
-//! opened asks the others first, and until then it neither votes nor keeps what a leader sends: see `store::inquire`.
+//! Voters of an old epoch that restart together could elect a leader before they learn of the new one. A starting voter therefore probes
+//! its peers first, and until then it neither votes nor accepts entries: see `store::inquire`.
 
 use std::cmp::Ordering;
 use std::sync::atomic::{AtomicBool, Ordering as Access};
@@ -20,50 +19,50 @@ use crate::format::v1;
 use crate::member::MemberId;
 use crate::planted_bugs::{Bug, Bugs};
 
-/// The bits of a term that count elections within an era.
+/// Number of low term bits that count elections within a recovery epoch.
 const ELECTION_BITS: u32 = 32;
-/// Two survivors that do not see each other and are both told to go on begin different eras, nearly always, so that one of them
-/// gives way when they meet. What makes them differ is their ids, which are random.
+/// Range of the epoch increment, which derives from the random member ID. Two partitioned survivors that are both recovered almost always
+/// get different epochs, so one yields when they reconnect.
 const STEPS: u64 = 1 << 16;
 
-/// The era that a term is of: of the stores that survivors have founded anew, the later has the higher.
+/// Returns a term's recovery epoch. Later recoveries have higher epochs.
 #[must_use]
 pub fn era(term: u64) -> u64 {
     term >> ELECTION_BITS
 }
 
-/// The first term of the era that this member begins behind a term.
+/// Returns the first term of the epoch that this member would start after the given term.
 pub(crate) fn founding_term(last: u64, member: MemberId) -> u64 {
     era(last).saturating_add(1).saturating_add(member.0 % STEPS) << ELECTION_BITS
 }
 
-/// How the sender of a message stands to this member.
+/// A sender's recovery epoch relative to this member's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SenderEpoch {
-    /// It is of the same store.
+    /// The same epoch.
     Fellow,
-    /// It does not know that the cluster has gone on.
+    /// An earlier epoch: the sender has missed a recovery.
     Left,
-    /// The cluster has gone on without this member.
+    /// A later epoch: the cluster was recovered without this member.
     Ahead,
 }
 
-/// See the module.
+/// Tracks this member's recovery epoch and whether it is superseded.
 pub(crate) struct EpochFence {
-    /// None as long as this member has nothing: then it is that of whoever gives it the log.
+    /// The local epoch. `None` for an empty member, which adopts the epoch of its first sender.
     own: Mutex<Option<u64>>,
-    /// It was heard of a later one.
+    /// Whether a later epoch has been seen.
     superseded: AtomicBool,
     tell: Mutex<Option<oneshot::Sender<()>>>,
     told: Shared<oneshot::Receiver<()>>,
     asking: AtomicBool,
-    /// Somebody of the same store has spoken to this member.
+    /// Whether a peer in the same epoch has contacted this member.
     met: AtomicBool,
     bugs: Bugs,
 }
 
 impl EpochFence {
-    /// Of a member whose last term was this. `asks`: it has to ask the others before it takes part.
+    /// Creates the fence from the member's last term. `asks` means that it must probe its peers before participating.
     pub(crate) fn new(last_term: Option<u64>, asks: bool, bugs: Bugs) -> Self {
         let (tell, told) = oneshot::channel();
         Self {
@@ -77,7 +76,7 @@ impl EpochFence {
         }
     }
 
-    /// Judges a sender by its term.
+    /// Classifies a sender by its term.
     pub(crate) fn judge(&self, from: MemberId, term: u64) -> SenderEpoch {
         let theirs = era(term);
         let ours = {
@@ -97,14 +96,14 @@ impl EpochFence {
             }
             Ordering::Less => SenderEpoch::Left,
             Ordering::Greater => {
-                tracing::error!(%from, "the cluster was recovered without this member, which takes part no more");
+                tracing::error!(%from, "the cluster was recovered without this member, which stops participating");
                 self.supersede();
                 SenderEpoch::Ahead
             }
         }
     }
 
-    /// Looks at the answer of a member before anybody acts on it.
+    /// Checks the epoch of a reply before it is used.
     pub(crate) fn hear(&self, from: MemberId, reply: &v1::Reply) -> Result<(), CallError> {
         if let v1::Reply::HigherVote(vote)
         | v1::Reply::SnapshotInstalled(vote)
@@ -115,32 +114,32 @@ impl EpochFence {
         self.check()
     }
 
-    /// An error once the cluster has gone on without this member.
+    /// Fails if the cluster was recovered without this member.
     pub(crate) fn check(&self) -> Result<(), CallError> {
         if self.is_superseded() { Err(CallError::Superseded) } else { Ok(()) }
     }
 
-    /// Whether the cluster has gone on without this member, as far as it has heard.
+    /// Whether this member knows that the cluster was recovered without it.
     pub(crate) fn is_superseded(&self) -> bool {
         self.superseded.load(Access::Acquire)
     }
 
-    /// Notes that it has.
+    /// Marks this member as superseded.
     pub(crate) fn supersede(&self) {
         self.superseded.store(true, Access::Release);
         if let Some(tell) = self.tell.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            // Nobody may be waiting.
+            // There may be no waiter.
             let _ = tell.send(());
         }
     }
 
-    /// Resolves when the cluster has gone on without this member, or with `false` when this member is gone.
+    /// Resolves when this member is superseded, or with `false` when it is dropped.
     pub(crate) fn until_superseded(&self) -> BoxFuture<'static, bool> {
         let told = self.told.clone();
         async move { told.await.is_ok() }.boxed()
     }
 
-    /// Whether this member has yet to ask the others.
+    /// Whether the startup probe of peers is still pending.
     pub(crate) fn is_asking(&self) -> bool {
         self.asking.load(Access::Acquire)
     }
@@ -165,7 +164,7 @@ mod tests {
     const OTHER: MemberId = MemberId(2);
 
     #[test]
-    fn era_that_is_begun_is_later_than_any_term_before_and_not_that_of_another() {
+    fn new_epoch_exceeds_earlier_terms_and_differs_per_member() {
         let last = 70_000 << 32 | 17;
         let one = founding_term(last, MemberId(0xffff_0000));
         assert_eq!(one, 70_001 << 32);
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn member_without_anything_goes_to_any_era_and_then_to_no_other() {
+    fn empty_member_adopts_first_epoch_and_keeps_it() {
         let fence = EpochFence::new(None, false, Bugs::NONE);
         assert_eq!(fence.judge(OTHER, 3 << 32 | 5), SenderEpoch::Fellow);
         assert_eq!(fence.judge(OTHER, 3 << 32 | 9), SenderEpoch::Fellow);

@@ -1,4 +1,4 @@
-//! What can go wrong for somebody who uses the store.
+//! Errors returned by the store.
 
 use std::io;
 use std::sync::Arc;
@@ -6,110 +6,88 @@ use std::sync::Arc;
 use crate::member::{FeatureLevel, MemberId};
 use crate::record::Revision;
 
-/// Why the store did not do what it was asked.
+/// A store error.
 ///
-/// [`StoreError::outcome_is_unknown`] tells the errors after which a transaction may have been
-/// committed all the same; every other one means that nothing happened.
+/// [`StoreError::outcome_is_unknown`] identifies the errors after which a transaction may still have committed. All others mean that
+/// nothing changed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// Only the leader takes writes.
+    /// Only the leader accepts writes.
     #[error("this member is not the leader")]
     NotLeader {
-        /// Who is, as far as this member knows.
+        /// The leader, if known.
         leader: Option<MemberId>,
     },
-    /// The history before `oldest` has been forgotten. List again.
+    /// The history before `oldest` has been compacted. List again.
     #[error("the history before revision {oldest} is gone")]
     TooOld {
-        /// The oldest revision that can still be answered.
+        /// The oldest available revision.
         oldest: Revision,
     },
-    /// This member has not got there yet, or nobody ever will.
+    /// The revision has not been applied on this member, and may not exist.
     #[error("revision {asked} is ahead of {current}")]
     Future {
-        /// What was asked for.
+        /// The requested revision.
         asked: Revision,
-        /// What has been applied here.
+        /// The latest locally applied revision.
         current: Revision,
     },
-    /// No answer in time. A write may have happened.
+    /// The request timed out. A write may have committed.
     #[error("the store did not answer in time")]
     Timeout,
-    /// The log cannot grow: the disk has no room, or no file can be opened. New writes are refused
-    /// until that is over; one that was under way may have happened.
+    /// The log cannot grow, because the disk is full or no file can be opened. New writes are rejected meanwhile; an in-flight write may
+    /// have committed.
     #[error("the store cannot write for now: its disk is full, or too many files are open")]
     DiskFull {
-        /// Whether the write was already under way.
+        /// Whether the write was already in flight.
         outcome_unknown: bool,
     },
-    /// The transaction was first tried so long ago that its outcome may have been forgotten.
-    #[error("the outcome of a transaction as old as this is no longer remembered")]
+    /// The transaction's first attempt is so old that its outcome may have been evicted.
+    #[error("the transaction is too old for its outcome to be known")]
     Expired,
-    /// Not a transaction that the store takes.
     #[error("malformed transaction: {reason}")]
-    Invalid {
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// Larger than the store takes.
-    #[error("{bytes} bytes where at most {limit} are taken")]
-    TooLarge {
-        /// How large it is.
-        bytes: usize,
-        /// How large it may be.
-        limit: usize,
-    },
-    /// Something on the disk fails its checksum, and this member cannot be repaired from others.
+    Invalid { reason: String },
+    #[error("{bytes} bytes exceed the store's limit of {limit}")]
+    TooLarge { bytes: usize, limit: usize },
+    /// Data on disk is corrupt, and this member cannot be repaired from its peers.
     #[error("the store is damaged: {what}")]
     Damaged {
-        /// What, and what to do about it.
+        /// The problem and its remedy.
         what: String,
     },
-    /// The state on the disk, or the cluster's, is newer than this program.
-    #[error("feature level {required} is needed, this program knows {supported}")]
-    TooNew {
-        /// What the state needs.
-        required: FeatureLevel,
-        /// What this program has.
-        supported: FeatureLevel,
-    },
-    /// Some member does not know the feature level that was asked for.
-    #[error("member {member} does not know feature level {level}")]
+    /// The local or cluster state needs a newer version of Podium.
+    #[error(
+        "the store requires feature level {required}, but this version supports only {supported}"
+    )]
+    TooNew { required: FeatureLevel, supported: FeatureLevel },
+    #[error("member {member} does not support feature level {level}")]
     NotKnownByAll {
-        /// The level that was asked for.
+        /// The requested level.
         level: FeatureLevel,
         /// A member that has not announced it.
         member: MemberId,
     },
-    /// A change of members that cannot be made now, or at all.
+    /// A membership change is invalid or currently impossible.
     #[error("the members cannot be changed: {reason}")]
-    Membership {
-        /// Why.
-        reason: String,
-    },
-    /// The disk failed in a way that does not pass.
+    Membership { reason: String },
+    /// A permanent disk failure.
     #[error("the disk failed while {doing}")]
     Disk {
-        /// What was being done, and to what.
+        /// The operation and its object.
         doing: String,
-        /// What the disk said.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The cluster was recovered without this member: what it has is not the cluster's any more.
-    #[error("the cluster was recovered without this machine, and goes on without it")]
+    /// Quorum recovery excluded this member, so its data is stale.
+    #[error("the cluster was recovered without this machine, so its data is stale")]
     Superseded,
     /// The member no longer runs.
     #[error("the store has stopped: {reason}")]
-    Stopped {
-        /// Why.
-        reason: String,
-    },
+    Stopped { reason: String },
 }
 
 impl StoreError {
-    /// Whether a transaction answered with this may have been committed all the same. Retrying
-    /// it under its own id is right; reporting it as failed is not.
+    /// Whether the transaction may have committed despite this error. If so, retry it with the same ID instead of reporting failure.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         match self {
@@ -136,8 +114,7 @@ impl StoreError {
 /// Why a watch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The watcher was slower than the history is long, or the history was replaced by a
-    /// snapshot. List again and watch from there.
+    /// The watcher fell behind the retained history, or a snapshot replaced the history. List again and watch from that revision.
     #[error("the watch fell behind the history")]
     TooOld,
     /// The store has stopped.

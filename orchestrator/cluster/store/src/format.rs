@@ -1,16 +1,14 @@
-//! How everything is written down: one frame for every record on a disk and every message.
+//! On-disk and wire format of the store. Every record and message is one frame.
 //!
 //! ```text
-//!   u32 length of what follows the checksum │ u32 CRC-32C of the length and of all the rest
-//!   u8 kind │ u8 version │ payload: postcard of the type frozen for (kind, version)
+//!   u32 length of the bytes after the checksum │ u32 CRC-32C of the length and those bytes
+//!   u8 kind │ u8 version │ payload: postcard encoding of the type for (kind, version)
 //! ```
 //!
-//! All integers are little-endian. Postcard does not describe itself, so a type that was released
-//! never changes: a new shape is a new version beside it, written only once the cluster's feature
-//! level allows it. `tests/golden` holds bytes of every version that must decode for ever.
+//! All integers are little-endian. Postcard is not self-describing, so a released type never changes. A new layout is a new version,
+//! written only once the cluster's feature level allows it. `tests/golden` holds bytes of every version, which must always decode.
 //!
-//! Invariant: only types of [`v1`] and its later siblings ([`v2`], [`v3`]) are serialised, never one of openraft's nor
-//! one that the rest of the crate works with.
+//! Invariant: only the types in [`v1`], [`v2`] and [`v3`] are serialised, never openraft's types or the crate's working types.
 
 pub(crate) mod convert;
 #[cfg(test)]
@@ -24,10 +22,10 @@ use serde::de::DeserializeOwned;
 
 /// Length and checksum.
 pub(crate) const HEAD_BYTES: usize = 8;
-/// No frame is longer. Larger than any transaction and any batch of replicated records.
+/// Maximum frame size, larger than any transaction or replication batch.
 pub(crate) const FRAME_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 
-/// What a frame holds. The numbers are on disks and never change their meaning.
+/// Frame type. The values are persisted and must never change meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -81,39 +79,38 @@ impl Kind {
     }
 }
 
-/// A type frozen for one kind and version.
+/// A type with a fixed encoding for one kind and version.
 pub(crate) trait StableFormat: Serialize + DeserializeOwned {
     const KIND: Kind;
     const VERSION: u8;
 }
 
-/// Why bytes are not a frame, or not the one that was expected.
+/// A frame decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FormatError {
-    /// Four zero bytes where a length would be: nothing was written here.
-    #[error("nothing is written here")]
+    /// The length is zero, which indicates unwritten space.
+    #[error("found unwritten space instead of a frame")]
     Blank,
-    /// The bytes end within the frame.
-    #[error("the bytes end within a frame")]
+    #[error("the frame is truncated")]
     Short,
     /// The checksum or the length is wrong.
-    #[error("a checksum is wrong")]
+    #[error("checksum mismatch")]
     Corrupt,
-    /// The checksum holds, and this program does not know what it is.
-    #[error("a record of kind {kind}, version {version} is not known to this program")]
+    /// The checksum is valid, but the kind or version is unknown.
+    #[error("unsupported record kind {kind}, version {version}")]
     Unknown { kind: u8, version: u8 },
-    /// The checksum holds, and the payload is not what kind and version say.
+    /// The checksum is valid, but the payload does not match its kind and version.
     #[error("a record of kind {kind}, version {version} does not decode")]
     Malformed { kind: u8, version: u8 },
 }
 
-/// One frame, checked, not yet decoded.
+/// A frame with a verified checksum, not yet decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub(crate) kind: u8,
     pub(crate) version: u8,
     pub(crate) payload: &'a [u8],
-    /// Bytes of the whole frame.
+    /// Total frame size in bytes.
     pub(crate) length: usize,
 }
 
@@ -181,7 +178,7 @@ pub(crate) fn write<T: StableFormat>(value: &T, out: &mut Vec<u8>) {
     out[start + 4..start + HEAD_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// The frame of a value, alone.
+/// Encodes a value as a single frame.
 pub(crate) fn to_vec<T: StableFormat>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
     write(value, &mut out);
@@ -198,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_bit_flip_is_detected() {
         let bytes = to_vec(&vote());
         assert_eq!(Frame::read(&bytes).unwrap().decode::<Vote>().unwrap(), vote());
         for bit in 0..bytes.len() * 8 {
@@ -209,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_noticed() {
+    fn every_truncation_is_detected() {
         let bytes = to_vec(&vote());
         for length in 0..bytes.len() {
             assert!(Frame::read(&bytes[..length]).is_err(), "cut at {length}");

@@ -1,4 +1,4 @@
-//! What the rest of the system sees of the store.
+//! Client interface of the store (the counterpart of etcd's KV and Watch APIs).
 
 use futures::future::BoxFuture;
 
@@ -8,37 +8,33 @@ use crate::record::{Outcome, Revision, Transaction};
 use crate::view::View;
 use crate::watch::Watch;
 
-/// One member's store, whatever is behind it.
+/// A handle to one member's store.
 pub trait StoreHandle: Send + Sync {
-    /// Decides a transaction, on the leader only.
+    /// Executes a transaction. Works only on the leader.
     ///
-    /// A refused guard is an [`Outcome`], not an error. After an error for which
-    /// [`StoreError::outcome_is_unknown`] holds, the same transaction may be sent again under the
-    /// same id and is answered as if it had been sent once.
+    /// A failed guard is an [`Outcome`], not an error. After an error for which [`StoreError::outcome_is_unknown`] holds, retrying with the
+    /// same ID is idempotent.
     fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>>;
 
-    /// Like [`StoreHandle::transact`], from any member: finds the leader, passes the transaction
-    /// on, and retries it under its id until there is an answer or the request's time is over.
+    /// Like [`StoreHandle::transact`], but from any member: forwards the transaction to the leader and retries with the same ID until it
+    /// gets a result or times out.
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         self.transact(transaction)
     }
 
-    /// Like [`StoreHandle::transact`], but proposed while this member leads `term`, or never: what a
-    /// leader decided does not outlive its term.
-    ///
-    /// [`StoreError::NotLeader`] if it does not lead that term.
+    /// Like [`StoreHandle::transact`], but proposes only while this member is the leader in `term`, so that a leader's decisions do not
+    /// outlive its term. Otherwise fails with [`StoreError::NotLeader`].
     fn transact_in(
         &self,
         term: u64,
         transaction: Transaction,
     ) -> BoxFuture<'_, Result<Outcome, StoreError>>;
 
-    /// A view that holds every transaction acknowledged to anybody before the call (ReadIndex).
-    /// Works on every member that can reach a leader with a quorum.
+    /// Linearizable read (ReadIndex): returns a view with every transaction acknowledged before the call. Works on any member that can
+    /// reach a leader with a quorum.
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>>;
 
-    /// Whatever has been applied here. Never waits, may be old, never goes back while the
-    /// program runs.
+    /// Returns the locally applied state without waiting. It may be stale, but is monotonic within a process.
     fn local(&self) -> View;
 
     /// The state as it was at a revision that is still in the history.
@@ -54,88 +50,84 @@ pub trait StoreHandle: Send + Sync {
     /// [`StoreError::TooOld`].
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError>;
 
-    /// How this member is.
+    /// Returns this member's status.
     fn status(&self) -> Status;
 
-    /// Of [`StoreHandle::status`], what costs nothing to ask for.
+    /// Returns the leadership part of [`StoreHandle::status`] cheaply.
     fn standing(&self) -> LeaderState;
 
-    /// Waits until the standing is another than `seen`, and gives it. Does not resolve any more
-    /// once the member has stopped.
+    /// Waits until the leadership state differs from `seen` and returns it. Never resolves after the member has stopped.
     fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState>;
 }
 
-/// Whether and when a member leads.
+/// A member's leadership state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderState {
-    /// Whether it leads, as far as it knows.
+    /// Whether the member believes it is the leader.
     pub leads: bool,
-    /// The last term in which it has voted, durably; if it leads, that one.
+    /// The term of its last durable vote, which for a leader is the term that it leads.
     pub term: u64,
 }
 
 impl LeaderState {
-    /// Whether the member leads this term.
+    /// Whether the member is the leader in this term.
     #[must_use]
     pub fn leads_in(self, term: u64) -> bool {
         self.leads && self.term == term
     }
 }
 
-/// What a member is doing.
+/// A member's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Has no cluster yet: wait for one, or initialise it.
+    /// Uninitialised: waiting to join or initialise a cluster.
     Blank,
-    /// Takes the writes.
+    /// Accepts writes.
     Leader,
-    /// Votes and follows.
+    /// Replicates the log and votes.
     Follower,
     /// Asks for votes.
     Candidate,
-    /// Follows and does not vote.
+    /// Replicates the log without voting.
     Learner,
-    /// Lost a part of its log to a checksum: follows, does not vote and does not lead until a
-    /// leader has filled it again.
+    /// Lost part of its log to corruption. Replicates, but neither votes nor leads until a leader has repaired it.
     Damaged,
-    /// The cluster was recovered without it: takes part no more, and has to be taken in again.
+    /// Excluded by quorum recovery. No longer participates and must be added again.
     Superseded,
-    /// Does nothing any more; the reason is in [`Status::stopped`].
+    /// Stopped for the reason in [`Status::stopped`].
     Stopped,
 }
 
-/// A report on one member.
+/// The status of one member.
 #[derive(Debug, Clone)]
 pub struct Status {
-    /// Who reports.
     pub member: MemberId,
-    /// What it is doing.
     pub role: Role,
-    /// The term of its vote.
+    /// The term of the member's vote.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<MemberId>,
     /// The last revision applied here.
     pub applied: Revision,
-    /// The position of the last applied record of the log.
+    /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// The oldest revision that `view_at` answers.
+    /// The oldest revision available to `view_at`.
     pub oldest: Revision,
-    /// The last position of the log here.
+    /// Index of the last local log entry.
     pub last_index: u64,
-    /// The position that the last durable snapshot covers.
+    /// The last log index covered by the latest durable snapshot.
     pub snapshot_index: u64,
-    /// The members, as of the last one that is known here.
+    /// The latest locally known membership.
     pub membership: Membership,
     /// The cluster's feature level.
     pub feature_level: FeatureLevel,
-    /// Keys in the current state.
+    /// Number of keys in the current state.
     pub keys: usize,
-    /// Bytes of their keys and values.
+    /// Total size of all keys and values.
     pub state_bytes: usize,
     /// Bytes of the log since the last snapshot.
     pub log_bytes: u64,
-    /// Whether the log has no room, and writes are refused.
+    /// Whether writes are rejected because the log cannot grow.
     pub disk_full: bool,
     /// Why the member stopped, if it did.
     pub stopped: Option<String>,

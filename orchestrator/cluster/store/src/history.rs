@@ -1,11 +1,9 @@
-//! The recent past of one member: every event since `oldest`, in order.
+//! Recent event history of one member (the counterpart of etcd's MVCC history): every event since `oldest`, in order.
 //!
-//! Serves watches that start in the past and views of past revisions. Bounded by
-//! bytes here, and by time through the leader's `Compact`. Not replicated: a member that was
-//! rebuilt from a snapshot has a shorter past than the others, and says `TooOld` earlier.
+//! It serves watches and views at past revisions. It is bounded by size here, and by age through the leader's `Compact`. It is not
+//! replicated: a member restored from a snapshot has a shorter history and returns `TooOld` sooner.
 //!
-//! A past view is the present one with the events since then undone; copies of the records are
-//! kept at intervals so that few are.
+//! A past view is built by undoing later events. Periodic checkpoints bound the number to undo.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,30 +12,28 @@ use crate::record::Revision;
 use crate::view::View;
 use crate::watch::WatchEvent;
 
-/// A copy of the records is kept every so many events: undoing that many takes under a
-/// millisecond, and a copy costs at most the inner nodes of the map.
+/// Events between checkpoints. Undoing this many takes under a millisecond, and a checkpoint costs at most the map's inner nodes.
 const CHECKPOINT_EVENTS: u64 = 1024;
-/// What an event costs besides the value it keeps alive.
+/// Memory overhead of an event, excluding the value that it retains.
 const EVENT_BYTES: usize = 160;
-/// What a record takes of the inner nodes of the map.
+/// Memory per record in the map's inner nodes.
 const PLACE_BYTES: usize = 32;
-/// What the events between two copies can make the map copy: each a leaf and some of what is above it.
+/// Upper bound on the map nodes copied between two checkpoints. Each event copies a leaf and some of its ancestors.
 const CHECKPOINT_BYTES_MAX: usize = 1024 * 1024;
-/// A history may take this part of what the state does. A cluster writes in proportion to its size, and what it costs a reader to
-/// begin anew is in that proportion too.
+/// The history may use the state size divided by this. Write rate and relist cost both grow with the cluster size.
 const PART_OF_STATE: usize = 4;
 
-/// How much past a member keeps.
+/// History retention limits.
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryLimits {
-    /// At most so many events. What ships does not count them; tests do, to see a reader fall behind.
+    /// Maximum number of events. Unlimited in production; tests set it to make a reader fall behind.
     pub events: usize,
-    /// At most so many bytes that only the history keeps alive, or a quarter of the state's if that is more.
+    /// Maximum bytes retained only by the history, or a quarter of the state size if that is larger.
     pub bytes: usize,
 }
 
 impl Default for HistoryLimits {
-    /// 10 minutes of a busy small cluster, and at most 8 MiB of the 48 that a control plane has.
+    /// Covers 10 minutes of a busy small cluster, in at most 8 MiB of the control plane's 48 MiB.
     fn default() -> Self {
         Self { events: usize::MAX, bytes: 8 * 1024 * 1024 }
     }
@@ -47,12 +43,12 @@ impl Default for HistoryLimits {
 pub(crate) struct History {
     limits: HistoryLimits,
     events: VecDeque<Arc<WatchEvent>>,
-    /// The number of `events[0]`, counted since the program started.
+    /// The sequence number of `events[0]`, counted from process start.
     first: u64,
     bytes: usize,
-    /// The revision in front of `events[0]`.
+    /// The revision before `events[0]`.
     oldest: Revision,
-    /// Views, each behind the event of that number and all before it.
+    /// Checkpoint views, each with the event sequence number at which it was taken.
     checkpoints: VecDeque<(u64, View)>,
 }
 
@@ -68,7 +64,7 @@ impl History {
         }
     }
 
-    /// Starts again at a revision: what was before is unknown.
+    /// Clears the history and restarts it at a revision.
     pub(crate) fn restart(&mut self, at: Revision) {
         self.first = self.end();
         self.events.clear();
@@ -81,7 +77,7 @@ impl History {
         self.oldest
     }
 
-    /// The number that the next event gets.
+    /// Returns the next event's sequence number.
     pub(crate) fn end(&self) -> u64 {
         self.first.saturating_add(self.events.len() as u64)
     }
@@ -91,7 +87,7 @@ impl History {
         self.events.get(offset)
     }
 
-    /// The number of the first event behind a revision.
+    /// Returns the sequence number of the first event after a revision.
     pub(crate) fn after(&self, revision: Revision) -> u64 {
         self.first
             .saturating_add(self.events.partition_point(|event| event.revision <= revision) as u64)
@@ -110,7 +106,7 @@ impl History {
         }
     }
 
-    /// Whether there is more than the limits allow beside this state.
+    /// Whether the history exceeds its limits for this state.
     pub(crate) fn is_over(&self, state: &View) -> bool {
         let bytes_max = self.limits.bytes.max(state.bytes() / PART_OF_STATE);
         self.events.len() > self.limits.events || self.bytes > bytes_max
@@ -121,8 +117,7 @@ impl History {
         self.events.front().map(|event| event.revision)
     }
 
-    /// Forgets the oldest event; `oldest` moves to its revision. All events of a revision must go
-    /// together.
+    /// Evicts the oldest event and advances `oldest` to its revision. All events of a revision must be evicted together.
     pub(crate) fn pop(&mut self) -> Option<(u64, Arc<WatchEvent>)> {
         let event = self.events.pop_front()?;
         let number = self.first;
@@ -137,7 +132,7 @@ impl History {
         Some((number, event))
     }
 
-    /// Moves `oldest` on where no event stands in the way.
+    /// Advances `oldest` if no event at or before that revision remains.
     pub(crate) fn skip_to(&mut self, revision: Revision) {
         if self.front().is_none_or(|front| front > revision) {
             self.oldest = self.oldest.max(revision);
@@ -180,7 +175,7 @@ mod tests {
 
     const VALUE_BYTES: usize = 1000;
 
-    /// How many revisions are kept of 3,000 that each replace one of so many values.
+    /// Returns how many revisions are retained after 3,000 updates spread over this many keys.
     fn kept(keys: u64) -> u64 {
         let limits = HistoryLimits { bytes: 100 * VALUE_BYTES, ..HistoryLimits::default() };
         let (mirror, value) =

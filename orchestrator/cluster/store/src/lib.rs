@@ -1,9 +1,8 @@
-//! The replicated store: Raft, log, snapshots, revisions, watch.
+//! Replicated key-value store (the counterpart of etcd): Raft, write-ahead log, snapshots, revisions and watches.
 //!
-//! The only source of state in a cluster. A few members keep the same log; what the log says is
-//! applied by all of them alike to a map from keys to values with one revision for the whole
-//! cluster. Others see it through [`StoreHandle`]: transactions with guards, linearizable reads,
-//! views of the recent past, and watches without gaps.
+//! It is the cluster's only source of state. A few members replicate one log and apply it deterministically to a key-value map with a
+//! cluster-wide revision. Clients use [`StoreHandle`]: guarded transactions, linearizable reads, views of recent revisions and gap-free
+//! watches.
 //!
 //! ```text
 //!        StoreHandle                       Transport (TLS, or the simulator's network)
@@ -16,20 +15,18 @@
 //!                                                                         simulator's)
 //! ```
 //!
-//! What is promised, and where it is kept:
-//! - An acknowledged transaction is durable on a majority: [`disk`]'s rules, `log`.
-//! - The same transaction id is decided once: `state::outcomes`.
-//! - A read is never older than what was acknowledged before it: `store::read`.
-//! - A watch has no gap, or says so: `replica`.
-//! - Nothing that fails its checksum is served: `format`, `log::recover`, `snapshot`.
-//! - With a key, no record is on the disk in the clear, and none can be read once its key is gone: `keys`.
-//! - A store that was founded anew by a survivor is never mixed with what is left of the old one: `fence`.
-//! - No type of openraft is written to a disk or a wire: `format` owns frozen shapes, whose golden
-//!   bytes are in `tests/golden`.
+//! Guarantees, and where they are implemented:
+//! - An acknowledged transaction is durable on a majority: the [`disk`] contract, `log`.
+//! - A transaction ID is applied only once: `state::outcomes`.
+//! - A read reflects everything acknowledged before it: `store::read`.
+//! - A watch either has no gaps or fails: `replica`.
+//! - Data that fails its checksum is never served: `format`, `log::recover`, `snapshot`.
+//! - With encryption, no record is on disk in plaintext, and none is readable once its key is erased: `keys`.
+//! - A recovered store never mixes with the remains of the old cluster: `fence`.
+//! - No openraft type is serialized: `format` defines stable types, with golden bytes in `tests/golden`.
 //!
-//! The store has no clock, no randomness and no threads of its own: it runs on openraft's
-//! `AsyncRuntime`, over the [`Disk`] and [`Transport`] it is given. [`TokioRuntime`] with
-//! [`disk::os::OsDisk`] is the shipped pair; the simulator brings its own.
+//! The store has no clock, randomness or threads of its own. It runs on openraft's `AsyncRuntime`, over an injected [`Disk`] and
+//! [`Transport`]. Production uses [`TokioRuntime`] and [`disk::os::OsDisk`]; the simulator has its own.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,22 +1,19 @@
-//! The log and the vote: what a member promised, kept until it is in a snapshot.
+//! Raft write-ahead log (WAL) and vote storage. Entries are kept until a snapshot covers them.
 //!
 //! ```text
 //!   openraft ── append, truncate, purge ──► memory (all entries since the last purge; readers)
 //!        │                        │
 //!        │ save_vote              └─ jobs, in order ──► writer task ──► log-<sequence> files
-//!        ▼                                               one write and one sync for all jobs
-//!     vote file (two places)                             that came in during the last sync
+//!        ▼                                               group commit: one write and one sync for
+//!     vote file (two slots)                              all jobs that arrived during the last sync
 //! ```
 //!
-//! Reads never touch the disk: the entries are in memory, sharing their values with the state.
-//! The disk is read once, by [`recover`], at the start.
+//! Reads never touch the disk: entries are in memory and share their values with the state. [`recover`] reads the disk once, at startup.
 //!
-//! The vote does not queue behind the entries, which lets a member with a full log vote. Openraft
-//! waits for it before it appends anything of the new term, so no entry overtakes its vote. But it
-//! takes a vote that is durable for a sign that all entries of older terms are, too, which is not
-//! so: [`Log::reaches`] is asked before a leader is told that entries are durable here. Only the
-//! very first vote waits for the entry that says who the members are: a vote without it would keep
-//! the member from ever being initialised.
+//! The vote does not queue behind entries, so a member with a full log can still vote. openraft waits for the vote before it appends
+//! entries of the new term, so no entry overtakes its vote. However, it assumes that a durable vote implies that all entries of older terms
+//! are durable, which does not hold here. [`Log::reaches`] is therefore awaited before entries are acknowledged to a leader. Only the very
+//! first vote waits for the initial membership entry, because a vote without it would prevent the member from ever being initialised.
 
 mod free_space;
 pub(crate) mod recover;
@@ -39,32 +36,32 @@ use crate::state::Position;
 use free_space::SpaceMonitor;
 use vote::VoteFile;
 
-/// What the writer is to do, in this order.
+/// A job for the log writer. Jobs run in order.
 pub(crate) enum Job<R: AsyncRuntime> {
     Append {
         entries: Vec<Entry>,
         done: IOFlushed<TypeConfig<R>>,
     },
-    /// What is behind this entry is void.
+    /// Discards all entries after this one.
     Truncate {
         last: Option<Position>,
     },
-    /// Everything is void; the log goes on behind a snapshot.
+    /// Discards all entries and continues after a snapshot.
     Reset {
         to: Position,
     },
-    /// Whole files up to this index may go.
+    /// Deletes whole segments up to this index.
     Purge {
         upto: u64,
     },
-    /// Goes on in a new file, and tells up to which index a purge takes all older ones.
+    /// Starts a new segment, and returns the purge index that removes all older segments.
     Cut {
         done: oneshot::Sender<u64>,
     },
     Committed {
         position: Position,
     },
-    /// Says when all that came before it is durable; dropped if it cannot be.
+    /// Signals when all earlier jobs are durable. Dropped on failure.
     Sync {
         done: oneshot::Sender<()>,
     },
@@ -73,11 +70,11 @@ pub(crate) enum Job<R: AsyncRuntime> {
     },
 }
 
-/// Entries and what is known about them.
+/// The in-memory log and its metadata.
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
     pub(crate) entries: VecDeque<Entry>,
-    /// What stands in front of `entries`, purged or in a snapshot.
+    /// The position before `entries`, which is purged or in a snapshot.
     pub(crate) previous: Option<Position>,
     pub(crate) committed: Option<Position>,
     /// The last entry that is known to be durable.
@@ -115,14 +112,13 @@ impl LogCache {
         }
     }
 
-    /// Whether the entry at this index is another one, or the log ends in front of it with
-    /// entries that cannot be in front of it.
+    /// Whether the log has a different entry at this index.
     pub(crate) fn contradicts(&self, other: Position) -> bool {
         let here = self.get(other.index).map(|entry| position(&entry.log_id));
         here.is_some_and(|here| here != other)
     }
 
-    /// Whether exactly this entry is here, or is the one in front of all.
+    /// Whether this exact entry is in the log or immediately precedes it.
     pub(crate) fn holds(&self, wanted: Position) -> bool {
         self.previous == Some(wanted)
             || self.get(wanted.index).is_some_and(|entry| position(&entry.log_id) == wanted)
@@ -134,7 +130,7 @@ impl LogCache {
         reaches(self.flushed) || reaches(self.previous)
     }
 
-    /// The writer has made everything up to here durable; unless that was overruled meanwhile.
+    /// Records the durable position, unless that entry has since been truncated.
     pub(crate) fn set_flushed(&mut self, last: Option<Position>) {
         if last.is_some_and(|last| self.holds(last)) {
             self.flushed = last;
@@ -150,12 +146,12 @@ impl LogCache {
     }
 }
 
-/// What the log's handle, its readers and its writer share.
+/// State shared by the log handle, its readers and its writer.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     memory: Mutex<LogCache>,
     pub(crate) room: SpaceMonitor,
-    /// Why the disk takes no more of the log, or of the vote.
+    /// The error that stopped log or vote writes.
     pub(crate) failure: OnceLock<String>,
 }
 
@@ -194,10 +190,10 @@ impl<R: AsyncRuntime> Log<R> {
     fn send(&self, job: Job<R>) -> std::io::Result<()> {
         self.jobs
             .unbounded_send(job)
-            .map_err(|_| std::io::Error::other("the writer of the log has ended"))
+            .map_err(|_| std::io::Error::other("the log writer has stopped"))
     }
 
-    /// The last term that this member has voted or has an entry in.
+    /// Returns the highest term in the vote or the log.
     pub(crate) fn last_term(&self) -> Option<u64> {
         let memory = self.shared.memory();
         let voted = memory.vote.map(|vote| vote.leader_id.term);
@@ -214,7 +210,7 @@ impl<R: AsyncRuntime> Log<R> {
         self.shared.memory().previous.map(|position| position.index)
     }
 
-    /// The last index up to which a purge is needed to leave at most so many bytes.
+    /// Returns the purge index that leaves at most this many bytes.
     pub(crate) fn index_leaving(&self, bytes: u64) -> Option<u64> {
         let memory = self.shared.memory();
         let mut left = memory.bytes;
@@ -238,21 +234,21 @@ impl<R: AsyncRuntime> Log<R> {
         covered || here && durable
     }
 
-    /// Waits until everything that was appended by now is durable.
+    /// Waits until all entries appended so far are durable.
     pub(crate) async fn sync(&self) -> std::io::Result<()> {
         let (done, synced) = oneshot::channel();
         self.send(Job::Sync { done })?;
         synced.await.map_err(|_| std::io::Error::other("the log can no longer be written"))
     }
 
-    /// Has the log go on in a new file. Tells up to which index [`Log::remove_files`] takes all older ones, unless the writer has ended.
+    /// Starts a new segment. Yields the index at which [`Log::remove_files`] removes all older segments, unless the writer has stopped.
     pub(crate) fn cut(&self) -> oneshot::Receiver<u64> {
         let (done, cut) = oneshot::channel();
         let _ = self.send(Job::Cut { done });
         cut
     }
 
-    /// Durably removes the files that hold nothing behind an index which a snapshot covers. Their entries stay in memory.
+    /// Durably removes the segments that end at or before an index covered by a snapshot. Their entries stay in memory.
     pub(crate) async fn remove_files(&self, upto: u64) -> std::io::Result<()> {
         self.send(Job::Purge { upto })?;
         self.sync().await
@@ -266,11 +262,11 @@ impl<R: AsyncRuntime> Log<R> {
         self.sync().await
     }
 
-    /// Waits until everything that was appended has been written, and ends the writer.
+    /// Flushes all appended entries and stops the writer.
     pub(crate) async fn close(&self) {
         let (done, closed) = oneshot::channel();
         if self.send(Job::Close { done }).is_ok() {
-            // An error means that the writer has ended already.
+            // An error means that the writer has already stopped.
             let _ = closed.await;
         }
     }

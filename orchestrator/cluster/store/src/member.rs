@@ -1,10 +1,9 @@
-//! Who keeps the store: ids, pinned keys, voters and learners, and what all of them understand.
+//! Raft membership types: member IDs, pinned keys, voters, learners and feature levels.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A member's name in the consensus. Drawn at random when its disk is made, kept on that disk,
-/// never used again for another.
+/// A Raft member ID. It is generated randomly for a new disk, stored there and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MemberId(pub u64);
 
@@ -14,22 +13,20 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// A member and the key that proves it. Addresses are not here: they come from discovery.
+/// A member and its public key. Addresses come from discovery.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Member {
-    /// Its name.
     pub id: MemberId,
-    /// Its public identity key (SubjectPublicKeyInfo, DER). The transport accepts nobody else
-    /// under this id.
+    /// Public identity key (SubjectPublicKeyInfo, DER). The transport accepts only this key for the ID.
     pub public_key: Vec<u8>,
 }
 
 /// The members at one point of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
-    /// Everybody who receives the log, voters included.
+    /// All voters and learners.
     pub members: BTreeMap<MemberId, Member>,
-    /// Who votes: one set, or two while a change is under way, each of which must agree.
+    /// The voter set. During joint consensus there are two, and each needs a majority.
     pub voters: Vec<std::collections::BTreeSet<MemberId>>,
 }
 
@@ -40,34 +37,34 @@ impl Membership {
         self.voters.iter().any(|set| set.contains(&id))
     }
 
-    /// Whether this member alone is the cluster, so that nobody could repair it.
+    /// Whether this member is the only voter, so that no peer could repair it.
     #[must_use]
     pub fn is_alone(&self, id: MemberId) -> bool {
         !self.voters.is_empty() && self.voters.iter().all(|set| set.iter().eq([&id]))
     }
 }
 
-/// What a program understands: record versions and commands. The cluster's level is part of the
-/// replicated state and rises only when every member has announced it.
+/// A version of the store's records and commands. The cluster's level is replicated state and rises only when every member has announced
+/// it.
 ///
-/// A program reads [`FeatureLevel::SUPPORTED`] and announces [`FeatureLevel::OFFERED`], which the two versions
-/// before it read too. So once a level is used, each member may still go back by two versions.
+/// A release reads [`FeatureLevel::SUPPORTED`] and announces [`FeatureLevel::OFFERED`], which the two previous releases also read. Each
+/// member can therefore roll back two releases after a level is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// What the first release writes.
+    /// The level of the first release.
     pub const FIRST: Self = Self(1);
-    /// Knows [`Guard::Bytes`](crate::Guard::Bytes).
+    /// Adds [`Guard::Bytes`](crate::Guard::Bytes).
     pub const BYTE_LIMIT: Self = Self(2);
-    /// Reads a disk that is encrypted. That is each member's own matter, and no cluster has to have this level for it: see
+    /// Adds reading encrypted disks. Encryption is per member and does not require this cluster level: see
     /// [`Encryption`](crate::Encryption).
     pub const ENCRYPTED: Self = Self(3);
-    /// Knows that revisions may [leap](crate::Store::leap). It came with the same version.
+    /// Adds [revision bumps](crate::Store::leap), in the same release as encryption.
     pub const LEAP: Self = Self(3);
-    /// What this program understands.
+    /// The highest level that this release understands.
     pub const SUPPORTED: Self = Self::ENCRYPTED;
-    /// What it announces: `SUPPORTED` of the version two before it.
+    /// The level that this release announces: `SUPPORTED` from two releases earlier.
     pub const OFFERED: Self = Self::BYTE_LIMIT;
 }
 

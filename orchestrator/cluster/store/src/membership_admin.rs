@@ -1,6 +1,6 @@
-//! Who belongs to the store, as its leader sees it, and how that is changed.
+//! Raft membership changes, as seen and made by the leader (the counterpart of etcd's member API).
 //!
-//! What should be is decided elsewhere. A change is made on the roll that it was decided by, in the term of that roll, or not at all.
+//! The desired membership is decided elsewhere. A change applies only to the membership and term that it was based on.
 
 use std::collections::BTreeSet;
 
@@ -10,42 +10,40 @@ use crate::error::StoreError;
 use crate::member::{Member, MemberId, Membership};
 use crate::state::Position;
 
-/// The members of a store, for who leads them.
+/// The leader's interface to the Raft membership.
 pub trait MembershipAdmin: Send + Sync {
-    /// Everybody, and who follows; nothing while this member does not lead.
+    /// Returns the membership and the caught-up members, or `None` if this member is not the leader.
     fn roll(&self) -> Option<MembershipSnapshot>;
 
-    /// Makes one change. Returns when it is committed, not when a new member has caught up.
+    /// Applies one change. Returns once it is committed, without waiting for a new member to catch up.
     ///
-    /// [`StoreError::Membership`] if there was another change since the roll was taken, or one is under way;
-    /// [`StoreError::NotLeader`]. After [`StoreError::Timeout`] it may have been made, or be left half-way.
+    /// Fails with [`StoreError::Membership`] if another change has happened since the membership was read or is in progress, or with
+    /// [`StoreError::NotLeader`]. After [`StoreError::Timeout`] the change may be fully or partly applied.
     fn change<'a>(
         &'a self,
         roll: &'a MembershipSnapshot,
         change: MemberChange,
     ) -> BoxFuture<'a, Result<(), StoreError>>;
 
-    /// Asks another voter to lead. Returns when it was asked.
+    /// Requests a leadership transfer to another voter, without waiting for it to complete.
     fn hand_over(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>>;
 }
 
-/// The members at one moment.
+/// A snapshot of the membership, taken by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipSnapshot {
-    /// Who leads them.
     pub leader: MemberId,
-    /// In which term.
     pub term: u64,
-    /// All of them, and who votes. Two sets of voters: a change was left half-way.
+    /// Members and voters. Two voter sets mean an unfinished joint-consensus change.
     pub membership: Membership,
-    /// Those who answer and hold nearly all that the leader has; it is among them.
+    /// Responsive, nearly caught-up members, including the leader.
     pub following: BTreeSet<MemberId>,
-    /// The entry of the log that says so.
+    /// The log position of this membership.
     pub(crate) position: Option<Position>,
 }
 
 impl MembershipSnapshot {
-    /// Who may lead next: another voter, and one that follows.
+    /// Returns another caught-up voter that can take over leadership.
     #[must_use]
     pub fn heir(&self) -> Option<MemberId> {
         let mut others = self.following.iter().copied().filter(|id| *id != self.leader);
@@ -53,15 +51,15 @@ impl MembershipSnapshot {
     }
 }
 
-/// One change of the members.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
-    /// This one gets the log, and no vote.
+    /// Add a learner.
     Learn(Member),
-    /// This one, which has no vote, gets the log no longer.
+    /// Remove a learner.
     Dismiss(MemberId),
-    /// Exactly these vote, all of them members. Other voters leave the store.
+    /// Make exactly these members the voters. Other voters are removed from the store.
     Elect(BTreeSet<MemberId>),
-    /// The change that was left half-way is ended.
+    /// Complete an unfinished joint-consensus change.
     Settle,
 }

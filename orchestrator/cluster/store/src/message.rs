@@ -1,4 +1,4 @@
-//! Messages between members: made from and turned into frozen shapes.
+//! Encoding and decoding of messages between store members.
 
 use bytes::Bytes;
 
@@ -10,8 +10,8 @@ use crate::state::Command;
 use crate::transport::{Message, MessageKind};
 
 impl Message {
-    /// Takes what a transport carried. Only the kind is looked at; the checksum is when the
-    /// message is handled. `None` if it is no message of a version that this program knows.
+    /// Wraps received bytes. Checks only the kind; the checksum is verified when the message is handled. Returns `None` for an unknown
+    /// message.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         let kind = match Kind::from_byte(*bytes.get(HEAD_BYTES)?)? {
@@ -39,8 +39,8 @@ impl Message {
         Some(Self { kind, bytes })
     }
 
-    /// The answer to a machine that takes itself for a member of a store, and is none: how far the store has come without it. If the
-    /// store was founded anew since, it stops.
+    /// Builds the rejection for a non-member that acts as a member. If it has missed a quorum recovery, the reply carries the current term,
+    /// which stops it.
     #[must_use]
     pub fn turn_away(&self, term: u64) -> Self {
         let theirs = match self.kind {
@@ -52,7 +52,7 @@ impl Message {
             Some(vote) if era(vote.term) < era(term) => {
                 v1::Reply::HigherVote(v1::Ballot { term, voted_for: 0, committed: false })
             }
-            Some(_) | None => v1::Reply::Failed("who asks is no member".to_owned()),
+            Some(_) | None => v1::Reply::Failed("the sender is not a member".to_owned()),
         })
     }
 
@@ -64,7 +64,7 @@ impl Message {
         Self::encode(MessageKind::Reply, reply)
     }
 
-    /// In version 1 if that can say it: older members know no other.
+    /// Encodes an append request, in version 1 if possible, because older members know no other.
     pub(crate) fn append(request: v2::AppendRequest) -> Self {
         if request.entries.iter().any(|(_, payload)| matches!(payload, v2::Payload::Limited(_))) {
             return Self::encode(MessageKind::Append, &request);
@@ -87,7 +87,7 @@ impl Message {
         Ok(v2::AppendRequest { vote, previous, entries: entries.collect(), commit })
     }
 
-    /// As [`Message::append`], for a command that another member is to put into the log.
+    /// Like [`Message::append`], for a command forwarded to the leader.
     pub(crate) fn forward(command: &Command) -> Self {
         match WrittenCommand::from(command) {
             WrittenCommand::First(command) => {
@@ -106,7 +106,7 @@ impl Message {
         Ok(self.decode::<v1::ForwardRequest>()?.command.into())
     }
 
-    /// The least that a program must support to read it.
+    /// Returns the lowest feature level that can decode this message.
     pub(crate) fn level(&self) -> FeatureLevel {
         match self.is::<v2::AppendRequest>() || self.is::<v2::ForwardRequest>() {
             true => FeatureLevel::BYTE_LIMIT,
@@ -114,7 +114,7 @@ impl Message {
         }
     }
 
-    /// Whether it says to be of this type; its checksum is not looked at.
+    /// Whether the header names this type. Does not verify the checksum.
     fn is<T: StableFormat>(&self) -> bool {
         self.bytes.get(HEAD_BYTES..HEAD_BYTES + 2) == Some(&[T::KIND as u8, T::VERSION])
     }

@@ -1,19 +1,17 @@
-//! Mistakes that can be switched on, to see that the simulator finds them.
+//! Injected bugs for mutation tests of the simulator.
 //!
-//! Only with the cargo feature `planted-bugs`, which no shipped program may enable: in a release build `node` asserts
-//! that [`PLANTED_BUGS`] is false. Without it [`Bugs`] has no bit to set, every question is
-//! answered `false` at compile time, and nothing of this is left in the program. A bug is chosen
-//! per value, so one process may run a sound and an unsound cluster side by side.
+//! They need the cargo feature `planted-bugs`, which production binaries must not enable: in a release build `node` asserts that
+//! [`PLANTED_BUGS`] is false. Without the feature, [`Bugs`] is empty and every check compiles to `false`. Bugs are selected per value, so
+//! one process can run a correct and a faulty cluster side by side.
 
-/// Makes a list of mistakes of the crate that calls it, under that crate's feature `planted-bugs`:
-/// `PLANTED_BUGS`, the enum `Bug` and the set `Bugs`.
+/// Defines `PLANTED_BUGS`, the enum `Bug` and the set `Bugs` for the calling crate, gated by its feature `planted-bugs`.
 #[macro_export]
 macro_rules! planted_bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal),* $(,)?) => {
-        /// Whether this build can be made to misbehave.
+        /// Whether this build supports injected bugs.
         pub const PLANTED_BUGS: bool = cfg!(feature = "planted-bugs");
 
-        /// A mistake at one place.
+        /// An injectable bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u32)]
         pub enum Bug {
@@ -21,10 +19,10 @@ macro_rules! planted_bugs {
         }
 
         impl Bug {
-            /// All of them.
+            /// Every injectable bug.
             pub const ALL: &'static [Self] = &[$(Self::$bug),*];
 
-            /// Its name on a command line.
+            /// Returns the bug's command-line name.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -33,7 +31,7 @@ macro_rules! planted_bugs {
             }
         }
 
-        /// Which bugs something has. None, unless the build can have any.
+        /// A set of enabled bugs. Always empty unless the build supports them.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
         pub struct Bugs {
             #[cfg(feature = "planted-bugs")]
@@ -41,26 +39,26 @@ macro_rules! planted_bugs {
         }
 
         impl Bugs {
-            /// Sound code.
+            /// The empty set.
             pub const NONE: Self = Self {
                 #[cfg(feature = "planted-bugs")]
                 bits: 0,
             };
 
-            /// One bug.
+            /// Enables exactly one bug.
             #[cfg(feature = "planted-bugs")]
             #[must_use]
             pub fn only(bug: Bug) -> Self {
                 Self { bits: 1 << bug as u32 }
             }
 
-            /// Whether this bug is among them.
+            /// Whether this bug is enabled.
             #[cfg(feature = "planted-bugs")]
             pub(crate) fn has(self, bug: Bug) -> bool {
                 self.bits & (1 << bug as u32) != 0
             }
 
-            /// Whether this bug is among them: none is.
+            /// Always false in this build.
             #[cfg(not(feature = "planted-bugs"))]
             #[allow(clippy::unused_self)]
             pub(crate) const fn has(self, _: Bug) -> bool {
@@ -73,22 +71,22 @@ macro_rules! planted_bugs {
 planted_bugs! {
     /// Log records count as durable before they were synced.
     AcknowledgeBeforeSync = "acknowledge_before_sync",
-    /// A linearizable read answers with whatever is applied here.
+    /// A linearizable read returns the locally applied state.
     StaleRead = "stale_read",
     /// Every seventh event never reaches a watcher.
     LostWatchEvent = "lost_watch_event",
     /// Two transactions of one batch share a revision.
     ReusedRevision = "reused_revision",
-    /// Outcomes are not remembered, so a retry happens twice.
+    /// Outcomes are not recorded, so a retried transaction is applied twice.
     ForgottenTransactionId = "forgotten_transaction_id",
-    /// `Guard::At` is taken to hold if the key is there.
+    /// `Guard::At` passes whenever the key exists.
     SkipGuard = "skip_guard",
-    /// A torn record at the end of the log is left, and later ones are written behind it.
+    /// A torn record at the end of the log is kept, and later records are appended after it.
     TornTailKept = "torn_tail_kept",
     /// A vote is answered before it is durable.
     VoteNotSynced = "vote_not_synced",
     /// Every sixteenth key is left out of a snapshot.
     SnapshotDropsKey = "snapshot_drops_key",
-    /// A member goes to a later era because a message says so.
+    /// A member adopts a later recovery epoch from a message.
     FollowLaterEra = "follow_later_era",
 }

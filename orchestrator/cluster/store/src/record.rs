@@ -1,7 +1,6 @@
-//! What the store holds and how it is changed: records, guards, transactions, outcomes.
+//! Store data model: records, guards, transactions and outcomes (the counterpart of etcd's KeyValue, Compare and Txn).
 //!
-//! Plain data. Nothing here is written to a disk or a wire as it stands: [`crate::format`] owns
-//! the frozen shapes, and converts.
+//! These types are never serialized directly: [`crate::format`] defines the stable encodings and conversions.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,22 +9,20 @@ use bytes::Bytes;
 
 use crate::error::StoreError;
 
-/// The most bytes one value may have: etcd's limit, which clients already live with.
+/// Maximum value size: etcd's limit, which clients already respect.
 pub const VALUE_LIMIT_BYTES: usize = 1536 * 1024;
-/// The most bytes a key may have. Kubernetes names end at 253, four of them and a prefix fit.
+/// Maximum key size. It fits four 253-byte Kubernetes names and a prefix.
 pub const KEY_LIMIT_BYTES: usize = 1536;
-/// The most operations in one transaction. A scheduler's batch is the largest that we make.
+/// Maximum operations per transaction. Scheduler batches are the largest in practice.
 pub const OPERATION_LIMIT: usize = 1024;
-/// The most bytes of all keys and values of one transaction, so that a log record stays far
-/// below the limit of a frame.
+/// Maximum total size of a transaction's keys and values, which keeps a log record well below the frame limit.
 pub const TRANSACTION_LIMIT_BYTES: usize = 8 * 1024 * 1024;
-/// What is put here, 8 bytes in little-endian order, is the least revision of the transaction that puts it.
+/// Writing a little-endian u64 to this key raises the transaction's revision to at least that value.
 pub(crate) const LEAP_KEY: &str = "/store/leap";
 
-/// A point in the history of the whole cluster.
+/// The cluster-wide revision, exposed by the API as `resourceVersion`.
 ///
-/// Grows by exactly one with every committed transaction, unless it [leaps](crate::Store::leap); the first is 1, and 0 is the empty
-/// store. It is what the API calls `resourceVersion`.
+/// It is 0 for the empty store and increases by one per committed transaction, except for a [revision bump](crate::Store::leap).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub u64);
 
@@ -46,12 +43,10 @@ impl fmt::Display for Revision {
     }
 }
 
-/// One key and what it holds.
+/// A key with its value and revision metadata.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The whole key.
     pub key: Arc<str>,
-    /// What was last put.
     pub value: Bytes,
     /// The revision that created the key, or created it again after its last deletion.
     pub create_revision: Revision,
@@ -62,7 +57,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// What it counts for in [`Guard::Bytes`].
+    /// The size counted by [`Guard::Bytes`].
     pub(crate) fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
@@ -76,23 +71,22 @@ impl fmt::Debug for Record {
     }
 }
 
-/// A condition on the state in front of a transaction. One that fails refuses the whole of it.
+/// A transaction precondition. If one fails, the whole transaction is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Guard {
-    /// The key is not there.
+    /// The key does not exist.
     Absent(Arc<str>),
-    /// The key is there and was last changed at exactly this revision.
+    /// The key exists and was last modified at exactly this revision.
     At(Arc<str>, Revision),
-    /// The key is there.
+    /// The key exists.
     Exists(Arc<str>),
-    /// Behind the transaction all keys and values take at most so many bytes, or no more than in
-    /// front of it. Only as the last guard, and only once all members know it
-    /// ([`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT)): until then it counts as held.
+    /// After the transaction, the total size of keys and values is within this limit or has not grown. Must be the last guard. It always
+    /// passes until all members support [`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT).
     Bytes(u64),
 }
 
 impl Guard {
-    /// The key the guard looks at, if it looks at one.
+    /// Returns the guarded key, if any.
     #[must_use]
     pub fn key(&self) -> Option<&Arc<str>> {
         match self {
@@ -106,17 +100,9 @@ impl Guard {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Creates or replaces the key.
-    Put {
-        /// The key.
-        key: Arc<str>,
-        /// Its new value.
-        value: Bytes,
-    },
-    /// Removes the key. Without the key there is nothing to do and nobody is told.
-    Delete {
-        /// The key.
-        key: Arc<str>,
-    },
+    Put { key: Arc<str>, value: Bytes },
+    /// Removes the key. Deleting a missing key does nothing and emits no event.
+    Delete { key: Arc<str> },
 }
 
 impl Operation {
@@ -128,7 +114,7 @@ impl Operation {
         }
     }
 
-    /// The revision that it asks for, if it is a leap.
+    /// Returns the requested revision if this is a revision bump.
     pub(crate) fn leap(&self) -> Option<Revision> {
         match self {
             Self::Put { key, value } if **key == *LEAP_KEY => {
@@ -146,7 +132,7 @@ impl Operation {
     }
 }
 
-/// Names a transaction for ever. Drawn at random by whoever makes it; a retry keeps it.
+/// A unique transaction ID, generated randomly by the client and reused for retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(pub u128);
 
@@ -156,14 +142,14 @@ impl fmt::Display for TransactionId {
     }
 }
 
-/// Guards and operations that happen together or not at all.
+/// Guards and operations that are applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
-    /// Who it is. The same id again is answered with the first answer and changes nothing.
+    /// Idempotency key: repeating an ID returns the first outcome and changes nothing.
     pub id: TransactionId,
-    /// What must hold.
+    /// Preconditions.
     pub guards: Vec<Guard>,
-    /// What then changes.
+    /// The changes to apply if all guards pass.
     pub operations: Vec<Operation>,
 }
 
@@ -177,10 +163,8 @@ impl Transaction {
         }
     }
 
-    /// Whether the store takes a transaction of this shape at all, whatever it holds.
-    ///
-    /// # Errors
-    /// [`StoreError::TooLarge`] or [`StoreError::Invalid`], with the reason.
+    /// Checks the transaction's structure and size, independently of the state. Fails with [`StoreError::TooLarge`] or
+    /// [`StoreError::Invalid`].
     pub fn validate(&self) -> Result<(), StoreError> {
         let invalid = |reason: String| Err(StoreError::Invalid { reason });
         if self.operations.len() > OPERATION_LIMIT || self.guards.len() > OPERATION_LIMIT {
@@ -188,13 +172,13 @@ impl Transaction {
         }
         let limits = self.guards.iter().filter(|guard| matches!(guard, Guard::Bytes(_))).count();
         if limits > usize::from(self.byte_limit().is_some()) {
-            return invalid("a limit of bytes that is not the last guard".to_owned());
+            return invalid("the byte limit must be the last guard".to_owned());
         }
         let guarded = self.guards.iter().filter_map(Guard::key);
         let keys = guarded.chain(self.operations.iter().map(Operation::key));
         for key in keys {
             if key.is_empty() || key.len() > KEY_LIMIT_BYTES {
-                return invalid(format!("a key of {} bytes", key.len()));
+                return invalid(format!("invalid key length of {} bytes", key.len()));
             }
         }
         let mut seen = std::collections::BTreeSet::new();
@@ -217,20 +201,19 @@ impl Transaction {
     }
 }
 
-/// The answer to a transaction. Remembered under its id for a while, so that a retry is answered
-/// alike.
+/// The result of a transaction. It is cached by ID for a while, so that retries get the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Every guard held and every operation happened, at this revision.
+    /// All guards passed and all operations were applied.
     Committed {
         /// The revision of the transaction, unique to it.
         revision: Revision,
     },
     /// A guard failed and nothing happened.
     Refused {
-        /// Which guard, as an index into the transaction's guards. The first that failed.
+        /// Index of the first failed guard.
         guard: usize,
-        /// What the guard's key held, if it has one.
+        /// The current record of the guarded key, if any.
         current: Option<Arc<Record>>,
     },
 }

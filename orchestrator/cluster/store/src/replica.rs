@@ -1,11 +1,9 @@
-//! One member's copy of the state, and everybody who reads it: views, the history, watchers, and
-//! readers who wait until a log position has been applied.
+//! A member's applied state and its readers: views, history, watchers and waiters for a log index.
 //!
-//! One short critical section per applied record; nobody waits in it for anybody.
+//! Each applied entry takes one short, non-blocking critical section.
 //!
-//! Invariants: a watcher's `cursor` is at most the end of the history and at least its beginning,
-//! or `lost` is set; no event between a watcher's start and its cursor that matches it was left
-//! out; `history.oldest()` ≤ the state's revision.
+//! Invariants: a watcher's `cursor` is within the history, or `lost` is set. No matching event between a watcher's start and its cursor was
+//! skipped. `history.oldest()` ≤ the state's revision.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +27,7 @@ struct Watcher {
     prefix: String,
     after: Revision,
     cursor: u64,
-    /// An event that it wanted is gone.
+    /// Whether a matching event was evicted before delivery.
     lost: bool,
     waker: Option<Waker>,
 }
@@ -58,7 +56,6 @@ struct Inner {
     bugs: Bugs,
 }
 
-/// See the module.
 pub(crate) struct Replica {
     inner: Mutex<Inner>,
 }
@@ -108,12 +105,12 @@ impl Replica {
         self.lock().state.level
     }
 
-    /// Up to which revision the cluster has given up its history.
+    /// Returns the revision up to which the cluster has compacted its history.
     pub(crate) fn compacted(&self) -> Revision {
         self.lock().state.compacted
     }
 
-    /// What a member has announced that it understands.
+    /// Returns the feature level that a member has announced.
     pub(crate) fn announced(&self, member: MemberId) -> Option<FeatureLevel> {
         self.lock().state.announced.get(&member).copied()
     }
@@ -123,7 +120,7 @@ impl Replica {
         self.lock().history.oldest()
     }
 
-    /// Applies what stands at a position; a record without a command only moves the position.
+    /// Applies the entry at a log position. An entry without a command only advances the position.
     pub(crate) fn apply(&self, position: Position, command: Option<&Command>) -> Reply {
         let mut inner = self.lock();
         inner.state.applied = Some(position);
@@ -148,7 +145,7 @@ impl Replica {
         inner.wake_waiting();
     }
 
-    /// Takes over changes that were decided elsewhere, all of one revision or of several up to it.
+    /// Applies externally committed changes up to a revision.
     pub(crate) fn follow(&self, revision: Revision, changes: Vec<CacheChange>) {
         let mut inner = self.lock();
         let events = inner.state.follow(revision, changes);
@@ -156,8 +153,7 @@ impl Replica {
         inner.trim();
     }
 
-    /// Replaces the state by a later one. The history starts again, and watchers that are not
-    /// already past it have lost events.
+    /// Replaces the state with a newer one. The history restarts, and watchers that start before the new revision lose events.
     pub(crate) fn install(&self, state: State) {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
@@ -179,7 +175,7 @@ impl Replica {
         Ok(inner.history.view_at(revision, &inner.state.view))
     }
 
-    /// Starts a watch behind a revision.
+    /// Starts a watch after a revision.
     pub(crate) fn watch(
         self: &Arc<Self>,
         prefix: &str,
@@ -265,14 +261,14 @@ impl Replica {
         }
     }
 
-    /// Why it was closed.
+    /// Returns the reason if the replica is closed.
     pub(crate) fn closed(&self) -> Option<String> {
         self.lock().closed.clone()
     }
 }
 
 impl Inner {
-    /// Begins the history again, if the state has moved on without events since this revision.
+    /// Restarts the history if the revision has advanced without events.
     fn restart_behind(&mut self, before: Revision) {
         let revision = self.state.view.revision;
         if revision == before {
@@ -287,8 +283,8 @@ impl Inner {
         }
     }
 
-    /// Adds events to the history and wakes who wants them. A watcher that has taken everything
-    /// so far moves past what it does not want, so that being idle does not make it old.
+    /// Appends events to the history and wakes matching watchers. A caught-up watcher skips non-matching events, so that an idle watch does
+    /// not expire.
     fn publish(&mut self, events: &[Arc<WatchEvent>]) {
         let end = self.history.end();
         self.history.push(events, &self.state.view);
@@ -303,7 +299,7 @@ impl Inner {
         }
     }
 
-    /// Forgets what the limits and the last `Compact` allow to be forgotten.
+    /// Evicts history according to the limits and the last `Compact`.
     fn trim(&mut self) {
         let compacted = self.state.compacted;
         while self.history.front().is_some_and(|front| front <= compacted)
@@ -328,7 +324,7 @@ impl Inner {
         }
     }
 
-    /// The next event that a watcher wants, with its cursor on it; none if it lost one before.
+    /// Moves a watcher's cursor to its next matching event and returns it. Returns `None` if the watcher has lost an event.
     fn advance(&mut self, id: u64) -> Option<Arc<WatchEvent>> {
         let watcher = self.watchers.get_mut(&id)?;
         if watcher.lost {
@@ -348,7 +344,7 @@ impl Inner {
         let mut index = 0;
         while index < self.waiting.len() {
             if self.waiting[index].0 <= applied {
-                // A reader that gave up is no matter.
+                // The reader may have stopped waiting.
                 let _ = self.waiting.swap_remove(index).1.send(());
             } else {
                 index += 1;

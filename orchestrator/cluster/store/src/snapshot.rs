@@ -1,13 +1,12 @@
-//! Snapshots: the whole state in one file, written once, read once, front to back.
+//! Raft snapshots: the whole state in one file, written and read sequentially.
 //!
 //! ```text
 //!   head (position, members, revision, counts) │ blocks of records │ blocks of outcomes │ end (checksum)
 //! ```
 //!
-//! Every block is a frame of [`crate::format`] with its own checksum; the last holds one over
-//! all bytes, so that a file from which a whole block is missing is not taken either. A file is
-//! written under another name, synced, and renamed over the last, so there is always one that is
-//! whole. On a member with a key, all that is within [`crate::encryption::file`]. Why it is not a database is in `docs/decisions/0001-own-snapshot-file.md`.
+//! Each block is a [`crate::format`] frame with its own checksum. The last holds a checksum of the whole file, which detects missing
+//! blocks. A snapshot is written to a temporary file, synced and renamed, so a complete one always exists. With encryption it is wrapped in
+//! [`crate::encryption::file`]. `docs/decisions/0001-own-snapshot-file.md` explains why no database is used.
 
 pub(crate) mod read;
 #[cfg(test)]
@@ -30,25 +29,25 @@ use crate::state::{Position, State, StoredOutcome};
 use crate::view::View;
 use read::{check, read};
 
-/// The current one.
+/// File name of the current snapshot.
 const NAME: &str = "snapshot";
-/// One that this member writes.
+/// Temporary name of a locally written snapshot.
 const NEW: &str = "snapshot-new";
-/// One that arrives from a leader.
+/// Temporary name of a snapshot being received from a leader.
 const INCOMING: &str = "snapshot-incoming";
-/// Records are gathered into blocks of about this size, and written in pieces of it.
+/// Approximate size of a record block and of each write.
 const BLOCK_BYTES: usize = 128 * 1024;
-/// A large one is synced whenever it has grown by this much: what waits in the cache, the log's next sync may have to wait for.
+/// Sync after this many bytes, because a backlog of dirty pages can delay the log's next sync.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Adds to a snapshot's file.
+/// Appends to a snapshot file, syncing periodically.
 pub(crate) async fn append(file: &dyn DiskFile, offset: u64, bytes: Bytes) -> io::Result<()> {
     let end = offset.saturating_add(bytes.len() as u64);
     file.write(offset, bytes).await?;
     if end / SYNC_BYTES > offset / SYNC_BYTES { file.sync().await } else { Ok(()) }
 }
 
-/// A snapshot on the disk, checked.
+/// A verified snapshot on disk.
 #[derive(Debug, Clone)]
 pub(crate) struct Snapshot {
     pub(crate) applied: Option<Position>,
@@ -57,9 +56,9 @@ pub(crate) struct Snapshot {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) bytes: u64,
     pub(crate) level: FeatureLevel,
-    /// The number of the key that its file has.
+    /// The number of the file's encryption key.
     key: Option<u64>,
-    /// It stands under the incoming name, not the current one.
+    /// Whether the file still has the incoming name.
     incoming: bool,
 }
 
@@ -70,11 +69,11 @@ pub(crate) struct Snapshots {
     keys: Arc<Keys>,
     member: MemberId,
     current: Mutex<Option<Snapshot>>,
-    /// Held while names change, so that an older snapshot never replaces a newer.
+    /// Held during renames, so that an older snapshot never replaces a newer one.
     changing: futures::lock::Mutex<()>,
-    /// The file of the current one turned out not to be what was written.
+    /// Whether the current snapshot file is known to be corrupt.
     distrusted: AtomicBool,
-    /// Why the last one could not be written, if it was for no reason that passes.
+    /// The non-transient error of the last write, if any.
     failure: Mutex<Option<String>>,
     bugs: Bugs,
 }
@@ -101,7 +100,7 @@ impl Snapshots {
         Ok((Self { current, distrusted, ..Self::damaged((disk, keys), member, bugs) }, state))
     }
 
-    /// Without the one that is there: it is damaged, and replaced as soon as there is a state.
+    /// Starts without the existing snapshot, which is corrupt and is replaced once there is a state.
     pub(crate) fn damaged(
         (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
         member: MemberId,
@@ -116,7 +115,7 @@ impl Snapshots {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Has the current snapshot written again from memory.
+    /// Marks the current snapshot as corrupt, so that it is rewritten from memory.
     pub(crate) fn distrust(&self) {
         self.distrusted.store(true, Ordering::Release);
     }
@@ -125,7 +124,7 @@ impl Snapshots {
         self.distrusted.load(Ordering::Acquire)
     }
 
-    /// The members, from a snapshot that is damaged elsewhere.
+    /// Reads the membership from the header of an otherwise corrupt snapshot.
     pub(crate) async fn peek_membership(&self) -> Result<Option<Membership>, StoreError> {
         let failed = |error| StoreError::disk("opening the snapshot", error);
         let Some(file) = self.disk.open(NAME).await.map_err(failed)? else { return Ok(None) };
@@ -139,13 +138,12 @@ impl Snapshots {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether its file is as one would be that is written now.
+    /// Whether the snapshot is encrypted as a new one would be.
     pub(crate) fn has_current_key(&self, snapshot: &Snapshot) -> bool {
         snapshot.key == self.keys.current().map(|key| key.number())
     }
 
-    /// Writes a state down and makes it the current snapshot, unless that is newer. Durable when
-    /// it returns. A full disk leaves the current one.
+    /// Durably writes a state as the current snapshot, unless the current one is newer. A full disk leaves the current one intact.
     pub(crate) async fn write(&self, state: &State) -> io::Result<Snapshot> {
         let _changing = self.changing.lock().await;
         let stays = |current: &Snapshot| {
@@ -158,14 +156,14 @@ impl Snapshots {
         }
     }
 
-    /// With `changing` held.
+    /// The caller must hold `changing`.
     async fn replace(&self, state: &State) -> io::Result<Snapshot> {
         let written = self.write_new(state).await;
         let failure = written.as_ref().err().filter(|error| !passes(error));
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
             failure.map(ToString::to_string);
         if written.is_err() {
-            // The room it took is needed; if even that fails, the next one replaces it.
+            // Free the space. If this fails too, the next write replaces the file.
             let _ = self.disk.remove(NEW).await;
         }
         let (file, bytes) = written?;
@@ -184,19 +182,19 @@ impl Snapshots {
         Ok((file, bytes))
     }
 
-    /// Begins one that arrives.
+    /// Creates the file for an incoming snapshot.
     pub(crate) async fn begin_incoming(&self) -> io::Result<OpenedFile> {
         self.keys.begin_file(self.disk.create(INCOMING).await?).await
     }
 
-    /// Checks one that has arrived, and makes its bytes durable.
+    /// Syncs and verifies a received snapshot.
     pub(crate) async fn finish_incoming(&self, file: OpenedFile) -> Result<Snapshot, StoreError> {
         file.0.sync().await.map_err(|error| StoreError::disk("syncing a snapshot", error))?;
         let (state, bytes) = check(&file.0).await?;
         Ok(describe(&state, file, bytes, true))
     }
 
-    /// Makes a snapshot that arrived the current one and returns its state, which shares with `known` what has not changed.
+    /// Installs a received snapshot and returns its state, sharing unchanged records with `known`.
     pub(crate) async fn install(
         &self,
         mut snapshot: Snapshot,
@@ -207,7 +205,7 @@ impl Snapshots {
         let newer = self.current().is_none_or(|current| current.applied < snapshot.applied);
         let failed = |error| StoreError::disk("installing a snapshot", error);
         if snapshot.incoming && newer && !self.has_current_key(&snapshot) {
-            // It began to arrive before there was a new key, and its own may be gone by the next start.
+            // The key was rotated during the transfer, and the old key may be erased before the next start.
             self.disk.remove(INCOMING).await.map_err(failed)?;
             self.replace(&state).await.map_err(failed)?;
         } else if snapshot.incoming && newer {

@@ -1,10 +1,9 @@
-//! The replicated state: what every member computes alike from the same log.
+//! Replicated state machine, which every member computes identically from the log.
 //!
-//! [`State::apply`] is a function of the state and the command: no clock, no randomness, no order
-//! that a hash decides. Maps are persistent, so a copy for a reader or a snapshot is O(1).
+//! [`State::apply`] is deterministic: it uses no clock, randomness or hash order. The maps are persistent data structures, so cloning for a
+//! reader or snapshot is O(1).
 //!
-//! Elsewhere: which revisions of the past can still be seen and who watches ([`crate::replica`],
-//! not replicated), and how a state is written down ([`crate::format`]).
+//! The unreplicated history and watchers are in [`crate::replica`], and serialization is in [`crate::format`].
 
 mod outcomes;
 
@@ -25,30 +24,28 @@ use crate::watch_cache::CacheChange;
 
 pub(crate) use outcomes::{OutcomeLookup, Outcomes, StoredOutcome};
 
-/// A store that writes a thousand times a second needs eleven days for so many revisions.
+/// Revisions skipped on quorum recovery: eleven days' worth at 1,000 writes per second.
 const FOUNDING_GAP: u64 = 1_000_000_000;
 
-/// A place in the log. What was written in a later term comes later.
+/// A Raft log position, ordered by term and then by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Position {
-    /// The term of the leader that wrote there.
+    /// The term of the leader that wrote the entry.
     pub term: u64,
-    /// How many entries are in front of it.
+    /// The zero-based log index.
     pub index: u64,
 }
 
-/// What a log record asks of the state.
+/// A state machine command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// Decide a transaction. `basis` is a log position that had been applied somewhere before it
-    /// was first sent: see [`Outcomes`].
+    /// Executes a transaction. `basis` is a log index that had been applied on some member before the first attempt: see [`Outcomes`].
     Transact { transaction: Transaction, basis: u64 },
-    /// Nobody needs the history up to and including this revision. The leader decides by its
-    /// clock; the members obey without one.
+    /// Compacts the history up to and including this revision. The leader chooses it by its clock, so members need none.
     Compact { before: Revision },
-    /// A member says what it understands.
+    /// Announces a member's feature level.
     Announce { member: MemberId, knows: FeatureLevel },
-    /// Raise the feature level, if all members know it.
+    /// Raises the feature level if all members support it.
     Raise { to: FeatureLevel },
 }
 
@@ -64,8 +61,7 @@ impl fmt::Display for Command {
 }
 
 impl Command {
-    /// The level a cluster must have before this may stand in its log. Commands that come with a
-    /// later release name that release's level here.
+    /// Returns the cluster feature level required to log this command. A new command must return the level of the release that adds it.
     pub(crate) fn level(&self) -> FeatureLevel {
         match self {
             Self::Transact { transaction, .. } if transaction.byte_limit().is_some() => {
@@ -79,16 +75,16 @@ impl Command {
     }
 }
 
-/// The answer to a command.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// To a transaction.
+    /// A transaction's outcome.
     Outcome(Outcome),
-    /// To a transaction that may have been forgotten.
+    /// The transaction's outcome may have been evicted.
     Expired,
-    /// To a raise that some member would not understand.
+    /// This member does not support the requested feature level.
     NotKnownBy(MemberId),
-    /// To everything else.
+    /// Any other command succeeded.
     Done,
 }
 
@@ -98,7 +94,7 @@ impl Reply {
             Self::Outcome(outcome) => Ok(outcome),
             Self::Expired => Err(StoreError::Expired),
             Self::NotKnownBy(_) | Self::Done => {
-                Err(StoreError::Invalid { reason: "the answer is not to a transaction".into() })
+                Err(StoreError::Invalid { reason: "the reply is not a transaction outcome".into() })
             }
         }
     }
@@ -118,7 +114,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// The state in front of the first log record.
+    /// The state before the first log entry.
     pub(crate) fn new() -> Self {
         Self { level: FeatureLevel::FIRST, ..Self::default() }
     }
@@ -128,8 +124,8 @@ impl State {
         self.applied.map_or(0, |position| position.index)
     }
 
-    /// Takes in who the members are, as of an entry. One that founds the store anew leaves a gap in the revisions: those that the old
-    /// store may have given out behind the last one known here must not come to mean something else.
+    /// Applies a membership entry. A quorum recovery entry also skips revisions, so that those the old cluster may have issued are never
+    /// reused.
     pub(crate) fn enter(&mut self, at: Position, members: Arc<Membership>) {
         if self.applied.is_some_and(|before| era(before.term) < era(at.term)) {
             self.view.revision = Revision(self.view.revision.0.saturating_add(FOUNDING_GAP));
@@ -140,8 +136,7 @@ impl State {
         self.applied = Some(at);
     }
 
-    /// Carries out a command that stands at `index` of the log. The events are of one revision,
-    /// in the order of the transaction's operations.
+    /// Applies the command at log `index`. The returned events share one revision and follow the order of the operations.
     pub(crate) fn apply(
         &mut self,
         index: u64,
@@ -231,7 +226,7 @@ impl State {
         (Outcome::Committed { revision }, events)
     }
 
-    /// Takes over records as they are, after which the state is that of `revision`.
+    /// Stores records verbatim and advances the state to `revision`.
     pub(crate) fn follow(
         &mut self,
         revision: Revision,

@@ -1,8 +1,8 @@
-//! One member of the store, running: its parts, and what is asked of it.
+//! A running Raft store member and its client operations.
 //!
-//! Elsewhere: how it comes up from a disk ([`open`]), how it answers other members ([`serve`]),
-//! who the others are ([`membership_admin`]), how it asks them how they are ([`peer_probe`]), how it goes on without them ([`force_new_cluster`]), when it
-//! wants to lead ([`election_order`]), and what else it does unasked ([`maintenance`], [`repair`], [`key_rotation`]).
+//! Submodules cover startup ([`open`]), RPC handlers ([`serve`]), membership changes ([`membership_admin`]), peer probes ([`peer_probe`]),
+//! quorum recovery ([`force_new_cluster`]), election order ([`election_order`]) and background work ([`maintenance`], [`repair`],
+//! [`key_rotation`]).
 
 mod election_order;
 mod force_new_cluster;
@@ -55,18 +55,17 @@ use crate::watch::Watch;
 use repair::Repair;
 use serve::IncomingSnapshot;
 
-/// A leader that still leads has answered after so many times its lease, or the answer was lost.
+/// Timeout for calls to the leader, in leader leases. After that, the leader is gone or the reply was lost.
 const ANSWER: u32 = 3;
 
-/// One member, on the runtime `R`. Clones are the same member.
+/// A store member on runtime `R`. Clones refer to the same member.
 ///
-/// A member that is dropped without [`Store::shutdown`] may go on for a while; a transport that
-/// holds the store it serves keeps it alive.
+/// A member dropped without [`Store::shutdown`] may keep running for a while, and a transport that holds the store keeps it alive.
 pub struct Store<R: AsyncRuntime> {
     core: Arc<Core<R>>,
 }
 
-/// The parts of a member.
+/// A member's components.
 struct Core<R: AsyncRuntime> {
     config: Config,
     disk: Arc<dyn Disk>,
@@ -79,9 +78,9 @@ struct Core<R: AsyncRuntime> {
     fence: Arc<EpochFence>,
     repair: Mutex<Repair>,
     incoming: futures::lock::Mutex<Option<IncomingSnapshot>>,
-    /// When the leader was last heard.
+    /// Time of the last message from the leader.
     heard: Mutex<R::Instant>,
-    /// It was told to stop.
+    /// Whether shutdown was requested.
     ending: AtomicBool,
 }
 
@@ -98,12 +97,10 @@ impl<R: AsyncRuntime> fmt::Debug for Store<R> {
 }
 
 impl<R: AsyncRuntime> Store<R> {
-    /// Opens what is on the disk and starts. A blank disk gives a member that waits to be
-    /// initialised, or to be taken into a cluster.
+    /// Loads the disk and starts the member. With an empty disk, it waits to be initialised or added to a cluster.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`] if the disk holds less than it once promised and no other member can
-    /// make up for it; [`StoreError::TooNew`]; [`StoreError::Disk`].
+    /// [`StoreError::Damaged`] if acknowledged data is lost and no peer can restore it; [`StoreError::TooNew`]; [`StoreError::Disk`].
     pub async fn open(
         config: Config,
         disk: Arc<dyn Disk>,
@@ -112,34 +109,34 @@ impl<R: AsyncRuntime> Store<R> {
         open::open(config, disk, transport).await
     }
 
-    /// Makes a cluster of these voters, this member among them. One of them is told, or all, and
-    /// then with the same set. When it returns, that this member is one is on its disk.
+    /// Initialises a cluster with these voters. Call it on one of them, or on all with the same set. The membership is durable when it
+    /// returns.
     ///
     /// # Errors
-    /// [`StoreError::Membership`] if it has a cluster already, or is not among the members.
+    /// [`StoreError::Membership`] if this member is already initialised or is not in the set.
     pub async fn initialise(&self, members: Vec<Member>) -> Result<(), StoreError> {
         let members: BTreeMap<_, _> =
             members.into_iter().map(|member| (member.id, member)).collect();
         match self.core.raft.initialize(members).await {
-            // Openraft answers when the entry is on its way to the disk.
+            // openraft returns before the entry is durable.
             Ok(()) => {
-                // From now on it is of an era, the first.
+                // Pin this member to the first recovery epoch.
                 self.core.fence.judge(self.core.member(), 0);
                 let synced = self.core.log.reaches(0).await;
-                synced.map_err(|error| StoreError::disk("keeping the first members", error))
+                synced.map_err(|error| StoreError::disk("persisting the initial members", error))
             }
             Err(RaftError::APIError(error)) => Err(refused_membership(&error)),
             Err(RaftError::Fatal(fatal)) => Err(stopped(&fatal)),
         }
     }
 
-    /// Answers a message of another member, whose name the transport has proven.
+    /// Handles a message from a member that the transport has authenticated.
     pub fn serve(&self, from: MemberId, message: Message) -> BoxFuture<'static, Message> {
         let core = self.core.clone();
         async move { Message::reply(&core.serve(from, message).await) }.boxed()
     }
 
-    /// Resolves when another member has told that the cluster was recovered without this one.
+    /// Resolves when a peer reports that the cluster was recovered without this member.
     pub fn superseded(&self) -> BoxFuture<'static, ()> {
         let told = self.core.fence.until_superseded();
         async move {
@@ -150,34 +147,34 @@ impl<R: AsyncRuntime> Store<R> {
         .boxed()
     }
 
-    /// The ends of the logs of all other members that answer now.
+    /// Returns the last log position of each reachable peer.
     pub async fn ask_around(&self) -> BTreeMap<MemberId, Position> {
         self.core.ask_around().await
     }
 
-    /// Of all other voters that answer now, whether they lead: a majority has just confirmed it then. Says whether a member that does not
-    /// get on is to blame for it, or nobody does.
+    /// Returns, for each other reachable voter, whether it is a leader just confirmed by a quorum. This distinguishes a stuck member from a
+    /// leaderless cluster.
     pub async fn led(&self) -> BTreeMap<MemberId, bool> {
         self.core.led().await
     }
 
-    /// The end of this member's log.
+    /// Returns this member's last log position.
     #[must_use]
     pub fn last_position(&self) -> Position {
         self.core.log.shared.memory().last().unwrap_or_default()
     }
 
-    /// Stops this member, and has it found the store anew when it is opened next: with what it has, and as the only one. The other
-    /// members can come back only with blank disks. What they had and it has not is lost.
+    /// Stops this member and marks it for quorum recovery: at the next open it becomes the sole member, with its own data. Other members
+    /// can rejoin only with empty disks, and entries that only they had are lost.
     ///
     /// # Errors
-    /// [`StoreError::Membership`] if it has no vote, [`StoreError::Superseded`], [`StoreError::Disk`]. It may have stopped.
+    /// [`StoreError::Membership`] if it is not a voter, [`StoreError::Superseded`], [`StoreError::Disk`]. The member may have stopped
+    /// anyway.
     pub async fn found_anew(&self) -> Result<(), StoreError> {
         self.core.order_founding().await
     }
 
-    /// The members as this one has them from the log, and the entry that made them so. Nothing takes that back but a recovery without
-    /// this member.
+    /// Returns the applied membership and its log position. Only a quorum recovery without this member can revert it.
     #[must_use]
     pub fn settled_members(&self) -> (Position, Arc<Membership>) {
         let state = self.core.replica.state();
@@ -195,7 +192,7 @@ impl<R: AsyncRuntime> Store<R> {
         }
     }
 
-    /// Writes a snapshot now, whatever the log's length, and lets go of the log behind it.
+    /// Writes a snapshot now, regardless of the log size, and releases the log that it covers.
     ///
     /// # Errors
     /// [`StoreError::DiskFull`], [`StoreError::Disk`], [`StoreError::Stopped`].
@@ -203,24 +200,23 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.snapshot().await
     }
 
-    /// What the disk has said, if it fails for no reason that passes: at the last snapshot, or at the log, which stops the member.
+    /// Returns any non-transient disk error from the last snapshot or from the log. A log error stops the member.
     #[must_use]
     pub fn disk_failure(&self) -> Option<String> {
         self.core.log.shared.failure.get().cloned().or_else(|| self.core.snapshots.failure())
     }
 
-    /// Stops in order: nothing is acknowledged afterwards, what was acknowledged is on the disk,
-    /// and all watches end.
+    /// Shuts down gracefully: acknowledged data is durable, nothing more is acknowledged and all watches end.
     pub async fn shutdown(&self) {
         self.core.shut_down().await;
     }
 
-    /// Waits until the member has stopped although nobody told it to, and gives the reason. It does
-    /// not come back by itself: whoever runs it must open it anew, best in a new process.
+    /// Waits until the member stops unexpectedly and returns the reason. It does not restart: the caller must reopen it, preferably in a
+    /// new process.
     pub fn failure(&self) -> BoxFuture<'static, String> {
         let core = self.core.clone();
         async move {
-            // No log reaches so far: this is over when the member is.
+            // No log reaches this index, so the wait ends only when the member stops.
             let _ = core.replica.applied(u64::MAX).await;
             match core.replica.closed() {
                 Some(reason) if !core.ending.load(Ordering::Acquire) => reason,
@@ -298,7 +294,7 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
     }
 }
 
-/// The vote that is reported is the last durable one: who has just won, and leads already, is said to lead only then.
+/// The metrics report the last durable vote, so a new leader is reported only once its vote is durable.
 fn standing<R: AsyncRuntime>(
     metrics: &impl WatchReceiver<R::Watch, RaftServerMetrics<TypeConfig<R>>>,
 ) -> LeaderState {
@@ -316,13 +312,13 @@ impl<R: AsyncRuntime> Core<R> {
     async fn shut_down(&self) {
         self.ending.store(true, Ordering::Release);
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "the consensus did not stop in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.replica.close("it was shut down");
         self.log.close().await;
     }
 
-    /// An error if this member does not serve any more.
+    /// Fails if this member has stopped or is superseded.
     fn serves(&self) -> Result<(), StoreError> {
         if let Some(reason) = self.replica.closed() {
             return Err(StoreError::Stopped { reason });
@@ -330,12 +326,12 @@ impl<R: AsyncRuntime> Core<R> {
         if self.fence.is_superseded() { Err(StoreError::Superseded) } else { Ok(()) }
     }
 
-    /// Who leads, as far as is known here.
+    /// Returns the locally known leader.
     fn leader(&self) -> Option<MemberId> {
         self.raft.server_metrics().borrow_watched().current_leader
     }
 
-    /// Returns when another leads than `seen`, or nobody does, as far as is known here.
+    /// Resolves when the locally known leader differs from `seen`.
     async fn leader_other_than(&self, seen: Option<MemberId>) {
         let mut metrics = self.raft.server_metrics();
         while metrics.borrow_watched().current_leader == seen {
@@ -345,7 +341,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// The command for a transaction. A limit that some member may not know yet is left out.
+    /// Builds a transaction command, dropping the byte limit if some member may not support it yet.
     fn command(&self, mut transaction: Transaction) -> Result<Command, StoreError> {
         transaction.validate()?;
         if transaction.byte_limit().is_some() && self.replica.level() < FeatureLevel::BYTE_LIMIT {
@@ -354,7 +350,7 @@ impl<R: AsyncRuntime> Core<R> {
         Ok(Command::Transact { transaction, basis: self.replica.applied_index() })
     }
 
-    /// Puts a command into the log, here and only here, and if a term is given, only in that.
+    /// Proposes a command locally, without forwarding, and only in the given term if there is one.
     async fn propose(&self, command: Command, term: Option<u64>) -> Result<Reply, StoreError> {
         self.serves()?;
         if self.log.shared.room.is_full() {
@@ -367,7 +363,7 @@ impl<R: AsyncRuntime> Core<R> {
         let write = self.write(Arc::new(command), term);
         let write = pin!(R::timeout(self.config.timings.request, write));
         match select(write, pin!(self.log.shared.room.until_full())).await {
-            // It stands in a log that is not the cluster's any more, or went there before.
+            // The entry may have committed before the recovery, or only in the superseded log, so the outcome is unknown.
             Either::Left((Ok(_), _)) if self.fence.is_superseded() => Err(StoreError::Timeout),
             Either::Left((Ok(answer), _)) => answer,
             Either::Left((Err(_), _)) => Err(StoreError::Timeout),
@@ -375,8 +371,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// A leader that has not heard of a quorum lately takes nothing, and names nobody else. That
-    /// passes, one way or the other: it hears of them, or another leads.
+    /// A leader without a recent quorum acknowledgement rejects writes and names no other leader. This retries until it regains a quorum or
+    /// is replaced.
     async fn write(&self, command: Arc<Command>, term: Option<u64>) -> Result<Reply, StoreError> {
         loop {
             let (responder, answer) = ProgressResponder::complete_only();
@@ -398,24 +394,25 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Returns when this leader has heard of a quorum lately, or leads no more.
+    /// Resolves when this leader has a recent quorum acknowledgement or is no longer the leader.
     async fn until_heard(&self) -> Result<(), StoreError> {
         let (me, lease) = (self.member(), self.config.timings.election_max);
         let is_heard = move |metrics: &RaftMetrics<TypeConfig<R>>| {
             let heard = metrics.last_quorum_acked;
             metrics.current_leader != Some(me) || heard.is_some_and(|at| at.elapsed() < lease)
         };
-        let heard = self.raft.wait(None).metrics(is_heard, "a quorum is heard").await;
+        let heard =
+            self.raft.wait(None).metrics(is_heard, "a quorum has acknowledged the leader").await;
         heard.map(drop).map_err(|error| stopped(&error))
     }
 
-    /// Gets a command into the log through whoever leads. It must be one that may be repeated.
+    /// Submits a command through the current leader. The command must be idempotent.
     async fn submit(&self, command: &Command) -> Result<Reply, StoreError> {
         self.insist(move || self.attempt(command)).await
     }
 
-    /// Tries until there is an answer, for as long as a request may take. Nobody waits for a leader that is none any more: it may be dead,
-    /// and whoever comes after it is asked at once.
+    /// Retries until there is a result or the request times out. On a leader change it abandons the attempt, since the old leader may be
+    /// dead, and tries the new one immediately.
     async fn insist<T: Send, F>(&self, attempt: impl Fn() -> F + Sync) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>> + Send,
@@ -429,7 +426,7 @@ impl<R: AsyncRuntime> Core<R> {
                         Err(StoreError::NotLeader { .. } | StoreError::Timeout),
                         deposed,
                     )) => {
-                        // Over or not, it is time to try again.
+                        // Retry after a leader change or one heartbeat, whichever comes first.
                         let _ = R::timeout(self.config.timings.heartbeat, deposed).await;
                     }
                     Either::Left((answer, _)) => return answer,
@@ -462,7 +459,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// The state, not older than this call.
+    /// Performs a linearizable read.
     async fn read(&self) -> Result<View, StoreError> {
         if self.config.bugs.has(Bug::StaleRead) {
             return Ok(self.replica.view());
@@ -476,7 +473,7 @@ impl<R: AsyncRuntime> Core<R> {
         Ok(self.replica.view())
     }
 
-    /// How far this member must have applied before it may answer a read that begins now.
+    /// Returns the index that must be applied before serving a read that starts now.
     async fn read_index(&self) -> Result<u64, StoreError> {
         match self.leader() {
             None => Err(StoreError::NotLeader { leader: None }),
@@ -485,7 +482,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Makes sure, with a quorum, that this member still leads.
+    /// Confirms leadership with a quorum and returns the read index.
     async fn read_index_as_leader(&self) -> Result<u64, StoreError> {
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => Ok(linearizer.read_log_id().index()),
@@ -499,7 +496,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Asks a member for its read index. Only one that leads, and has a majority confirm it, gives one.
+    /// Requests a member's read index. Only a leader confirmed by a quorum returns one.
     async fn call_for_read_index(&self, member: MemberId) -> Result<v1::Reply, CallError> {
         let message = Message::encode(MessageKind::ReadIndex, &v1::ReadIndexRequest {});
         let patience = self.config.timings.election_max.saturating_mul(ANSWER);
@@ -532,7 +529,7 @@ impl<R: AsyncRuntime> Core<R> {
         let role = match metrics.state {
             _ if stopped.is_some() => Role::Stopped,
             _ if self.fence.is_superseded() => Role::Superseded,
-            // Who the members are may be what was lost.
+            // Check this first, because the corruption may have erased the membership.
             _ if self.is_damaged() => Role::Damaged,
             _ if members.voters.is_empty() => Role::Blank,
             ServerState::Leader => Role::Leader,
@@ -581,7 +578,7 @@ fn write_error<R: AsyncRuntime>(
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             StoreError::NotLeader { leader: forward.leader_id }
         }
-        // It stood in the log of a leader that is none any more; the next one may have kept it.
+        // A deposed leader discarded the entry, but the next leader may have kept it.
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => StoreError::Timeout,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             refused_membership(error)

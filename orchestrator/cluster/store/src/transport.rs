@@ -1,11 +1,9 @@
-//! How members reach each other.
+//! Transport abstraction for Raft messages between members.
 //!
-//! The store makes and reads the bytes; a transport only carries them. It may lose, delay, repeat
-//! and reorder what it carries: every message says all that is needed to judge it. It must not
-//! alter them, and must know for certain who sent a message, because votes are counted by sender.
+//! The store encodes and decodes messages; a transport only carries bytes. It may drop, delay, duplicate or reorder messages, because each
+//! is self-contained. It must not alter them and must authenticate the sender, because votes are counted by sender.
 //!
-//! On the receiving side the transport hands what arrives to [`crate::Store::serve`] and carries
-//! the reply back.
+//! The receiving side passes each message to [`crate::Store::serve`] and returns the reply.
 
 use std::fmt;
 
@@ -14,32 +12,30 @@ use futures::future::BoxFuture;
 
 use crate::member::MemberId;
 
-/// What a message is for. Transports may treat kinds differently (a snapshot should not delay a
-/// heartbeat), and a simulator may lose one kind only.
+/// The message type. Transports may separate kinds so that snapshots do not delay heartbeats, and the simulator may drop a single kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
-    /// Log records from a leader; without any it is a heartbeat.
+    /// AppendEntries from a leader. Empty for a heartbeat.
     Append,
-    /// A candidate asks for a vote, or whether it would get one.
+    /// A vote or pre-vote request.
     Vote,
-    /// A part of a snapshot from a leader.
+    /// A snapshot chunk from a leader.
     Snapshot,
-    /// A member asks the leader up to where it must have applied before it may answer a read.
+    /// A request for the leader's read index, for a linearizable read.
     ReadIndex,
-    /// A member passes a transaction, or a command of its own, on to the leader.
+    /// A transaction or internal command forwarded to the leader.
     Forward,
-    /// A leader asks a member to take over.
+    /// A leadership transfer request.
     Transfer,
-    /// The answer to any of them.
+    /// The reply to any request.
     Reply,
 }
 
-/// A message: its kind in the open, the rest as bytes that end with a checksum.
+/// An encoded, checksummed message and its kind.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
-    /// What it is for.
     pub kind: MessageKind,
-    /// The whole message; the kind can be told from it, see [`Message::from_bytes`].
+    /// The whole encoded message, including the kind; see [`Message::from_bytes`].
     pub bytes: Bytes,
 }
 
@@ -49,31 +45,20 @@ impl fmt::Debug for Message {
     }
 }
 
-/// Why a message got no reply. Whether it arrived is unknown.
+/// A transport error. The message may or may not have been delivered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// There is no way to the member at the moment; waiting a little before the next try is right.
+    /// The member is currently unreachable. Back off before retrying.
     #[error("{to} cannot be reached: {reason}")]
-    Unreachable {
-        /// Who was meant.
-        to: MemberId,
-        /// What stood in the way.
-        reason: String,
-    },
-    /// The way broke while the message was on it.
+    Unreachable { to: MemberId, reason: String },
+    /// The connection broke while the message was in flight.
     #[error("the connection to {to} broke: {reason}")]
-    Broken {
-        /// Who was meant.
-        to: MemberId,
-        /// What happened.
-        reason: String,
-    },
+    Broken { to: MemberId, reason: String },
 }
 
 /// Carries a message to a member and its reply back.
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
-    /// Sends one message and waits for the reply. The store gives up on its own when it has waited
-    /// long enough, by dropping the future.
+    /// Sends one message and waits for the reply. The store applies its own timeout by dropping the future.
     fn call(
         &self,
         to: MemberId,
@@ -81,7 +66,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ) -> BoxFuture<'static, Result<Message, TransportError>>;
 }
 
-/// The transport of a member that has no others: nobody can be reached.
+/// A transport for a single-member store. Every call fails as unreachable.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoTransport;
 
@@ -92,7 +77,7 @@ impl Transport for NoTransport {
         _message: Message,
     ) -> BoxFuture<'static, Result<Message, TransportError>> {
         Box::pin(async move {
-            Err(TransportError::Unreachable { to, reason: "this member is alone".into() })
+            Err(TransportError::Unreachable { to, reason: "this member has no peers".into() })
         })
     }
 }

@@ -1,7 +1,7 @@
-//! A small record that must never be lost, in a file with two places: the vote, the keys.
+//! Two-slot redundant file for small critical records: the Raft vote and the encryption keys.
 //!
-//! It is written to the first place, synced, then to the second, synced, and only then does it count. Whatever tears or flips in one
-//! place, the other holds a record that is at least as new as every one that has counted.
+//! A record is written and synced to the first slot, then to the second, and only then counts as saved. If one slot is torn or corrupt, the
+//! other holds a record at least as new as the last saved one.
 
 use std::io;
 use std::sync::Arc;
@@ -12,17 +12,17 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::format::{FormatError, Frame, StableFormat};
 
-/// One place per block of the device, so that a torn write hurts one only.
+/// Slot size: one device block, so that a torn write affects only one slot.
 pub(crate) const PLACE_BYTES: u64 = 4096;
 
-/// One place, read.
+/// The contents of one slot.
 enum FileSlot<T> {
     Blank,
     Bad,
     Good(T),
 }
 
-/// Opens or makes the file, durably. Gives the newest record by its `sequence`, if one has ever counted.
+/// Opens or durably creates the file. Returns the record with the highest `sequence`, if any was saved.
 pub(crate) async fn open<T: StableFormat>(
     disk: &dyn Disk,
     name: &str,
@@ -44,20 +44,20 @@ pub(crate) async fn open<T: StableFormat>(
         }
         (FileSlot::Good(one), _) => Some(one),
         (_, FileSlot::Good(two)) => Some(two),
-        // The first of all was torn, so it has not counted.
+        // At most the very first write was torn, so nothing was saved.
         (FileSlot::Bad | FileSlot::Blank, FileSlot::Blank) => None,
         (FileSlot::Bad | FileSlot::Blank, FileSlot::Bad) => return Err(lost(name)),
     };
     Ok((file, newest))
 }
 
-/// Returns when a frame is durable in both places.
+/// Durably writes a frame to both slots.
 pub(crate) async fn save(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
     file.write_synced(0, frame.clone()).await?;
     file.write_synced(PLACE_BYTES, frame).await
 }
 
-/// Puts the newest frame into the place that lacks it. The one that has it is not touched: it may be the only good one.
+/// Writes the newest frame to any slot that lacks it. A matching slot is left untouched, because it may be the only valid one.
 pub(crate) async fn mend(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
     for offset in [0, PLACE_BYTES] {
         if file.read(offset, frame.len()).await? != frame {
@@ -73,14 +73,14 @@ fn read<T: StableFormat>(name: &str, bytes: &[u8]) -> Result<FileSlot<T>, StoreE
         Err(FormatError::Blank) if bytes.iter().all(|byte| *byte == 0) => Ok(FileSlot::Blank),
         Err(FormatError::Blank | FormatError::Short | FormatError::Corrupt) => Ok(FileSlot::Bad),
         Err(error @ (FormatError::Unknown { .. } | FormatError::Malformed { .. })) => {
-            Err(StoreError::Damaged { what: format!("the {name}: {error}") })
+            Err(StoreError::Damaged { what: format!("cannot decode the {name} file: {error}") })
         }
     }
 }
 
 fn lost(name: &str) -> StoreError {
     let what = format!(
-        "both copies of the {name} fail their checksums; this member must be removed from the cluster and its disk made blank"
+        "both copies of the {name} fail their checksums; remove this member from the cluster and wipe its disk"
     );
     StoreError::Damaged { what }
 }

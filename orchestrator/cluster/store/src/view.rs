@@ -1,4 +1,4 @@
-//! A state of the store at one revision: immutable, cheap to take, cheap to keep.
+//! Immutable view of the store at one revision, cheap to create and retain.
 
 use std::fmt;
 use std::ops::Bound;
@@ -15,17 +15,16 @@ type Records = OrdMap<Arc<str>, Arc<Record>>;
 pub struct View {
     pub(crate) revision: Revision,
     records: Records,
-    /// Of all keys and values.
+    /// Total size of all keys and values.
     bytes: usize,
 }
 
 impl View {
-    /// Without a record yet.
     pub(crate) fn empty(revision: Revision) -> Self {
         Self { revision, ..Self::default() }
     }
 
-    /// Places a record, and gives the one that it replaces.
+    /// Inserts a record and returns the one that it replaces.
     pub(crate) fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.bytes += record.bytes();
         let previous = self.records.insert(record.key.clone(), record);
@@ -33,7 +32,6 @@ impl View {
         previous
     }
 
-    /// Takes a record away.
     pub(crate) fn remove(&mut self, key: &str) -> Option<Arc<Record>> {
         let previous = self.records.remove(key)?;
         self.bytes -= previous.bytes();
@@ -45,7 +43,7 @@ impl View {
         self.records.values()
     }
 
-    /// The bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -65,25 +63,22 @@ impl View {
         after <= self.bytes || after as u64 <= limit
     }
 
-    /// The revision this is the state of.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether there is no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// What the key holds.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&Arc<Record>> {
         self.records.get(key)
@@ -94,8 +89,7 @@ impl View {
         self.bounded(prefix, Bound::Included(prefix))
     }
 
-    /// Like [`View::range`], only what comes after the key `start_after`. This is how a page
-    /// goes on after the last.
+    /// Like [`View::range`], but starts after the key `start_after`. Used for pagination.
     pub fn range_after<'a>(
         &'a self,
         prefix: &'a str,

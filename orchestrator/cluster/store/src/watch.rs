@@ -1,8 +1,7 @@
-//! What a watcher holds: a place in the history, and the events behind it one by one.
+//! Store watches (the counterpart of etcd's Watch).
 //!
-//! There is no queue per watcher. All share the history; a watcher is a position in it, so a slow
-//! one costs nothing and holds nobody up. When the history moves past an event it has not taken,
-//! it is told so once and ends.
+//! A watcher is a cursor into the shared history and has no queue, so a slow watcher uses no memory and blocks no one. If an undelivered
+//! event is evicted, the watch fails and ends.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,27 +14,25 @@ use crate::error::WatchError;
 use crate::record::{Record, Revision};
 use crate::replica::Replica;
 
-/// What happened to a key.
+/// The type of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// It was created or replaced; `previous` tells which.
+    /// The key was created or updated; `previous` distinguishes the two.
     Put,
-    /// It was removed.
+    /// The key was deleted.
     Delete,
 }
 
-/// One change of one key, made once and shared by all who see it.
+/// A change to one key, shared by all watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchEvent {
     /// The revision of the transaction. Events of one transaction share it and follow each other.
     pub revision: Revision,
-    /// The key.
     pub key: Arc<str>,
-    /// What happened.
     pub kind: EventKind,
-    /// What the key holds now; nothing after a deletion.
+    /// The new record, or `None` after a deletion.
     pub record: Option<Arc<Record>>,
-    /// What it held before; nothing if it is new.
+    /// The previous record, or `None` for a new key.
     pub previous: Option<Arc<Record>>,
 }
 
@@ -51,10 +48,7 @@ impl Watch {
         Self { replica, id }
     }
 
-    /// The next event. Safe to cancel: an event that was not returned comes again.
-    ///
-    /// # Errors
-    /// [`WatchError`], after which nothing comes any more.
+    /// Returns the next event. Cancellation-safe. No events follow a [`WatchError`].
     pub async fn next(&mut self) -> Result<Arc<WatchEvent>, WatchError> {
         poll_fn(|context| self.poll_event(context)).await
     }
@@ -67,8 +61,7 @@ impl Watch {
         self.replica.poll_watch(self.id, context)
     }
 
-    /// Every event of the watch up to this revision has been delivered. Moves on without events
-    /// too, which is what a bookmark reports.
+    /// Returns the revision up to which all events have been delivered. It advances even without events, and is what a bookmark reports.
     #[must_use]
     pub fn progress(&self) -> Revision {
         self.replica.watch_progress(self.id)

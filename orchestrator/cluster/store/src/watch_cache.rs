@@ -1,13 +1,11 @@
-//! A part of a store, kept by somebody who is no member of it.
+//! Worker watch cache: a read-only subset of the store on a non-member (the counterpart of an informer cache).
 //!
-//! A node without a vote follows what it needs of the cluster's state. Who decides what that is, and how it travels, is
-//! elsewhere: a mirror takes over records as they are and offers the reading half of [`StoreHandle`] over them, so that
-//! what follows the store on a voter follows a mirror in the same way.
+//! Selection and transport of the subset are handled elsewhere. The cache stores records verbatim and implements the read side of
+//! [`StoreHandle`], so the same consumers run on voters and workers.
 //!
-//! What a voter says to a node that follows it is [`CacheUpdate`]; an [`CacheWriter`] takes it over, and judges its order.
+//! A voter sends [`CacheUpdate`], which an [`CacheWriter`] checks for ordering and applies.
 //!
-//! Invariants: the mirror's revision never goes back; every change is one event for its watchers, those by which a
-//! connection makes up for what it missed too.
+//! Invariants: the revision never decreases. Every change is one watch event, including changes found by a relist after reconnecting.
 
 mod ingest;
 
@@ -30,16 +28,16 @@ use crate::watch::Watch;
 
 pub use ingest::{CacheUpdate, CacheWriter, NewsError};
 
-/// What happened to one key of the part.
+/// A change to one cached key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheChange {
-    /// It holds this now.
+    /// The key's new record.
     Put(Arc<Record>),
-    /// It is gone, or no longer of the part.
+    /// The key was deleted or left the subset.
     Delete(Arc<str>),
 }
 
-/// See the module. Clones are the same mirror.
+/// A worker's watch cache. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct WatchCache {
     member: MemberId,
@@ -49,21 +47,20 @@ pub struct WatchCache {
 }
 
 impl WatchCache {
-    /// An empty mirror on the machine of this id, with this much history.
+    /// Creates an empty cache with this member ID and these history limits.
     #[must_use]
     pub fn new(member: MemberId, limits: HistoryLimits) -> Self {
         Self { member, replica: Replica::new(limits, Bugs::NONE), followed: Arc::default() }
     }
 
-    /// Whether a voter has said the whole part, and still says what becomes of it.
+    /// Whether the cache has received a full list from a voter and is still receiving changes.
     #[must_use]
     pub fn is_followed(&self) -> bool {
         self.followed.load(Ordering::Relaxed)
     }
 
-    /// Takes the whole part, as of a revision: what differs from what the mirror holds becomes events.
-    ///
-    /// An older revision than the mirror's changes nothing; says whether it was taken.
+    /// Replaces the contents with a full list at a revision, emitting events for the differences. Returns false and changes nothing if the
+    /// revision is older than the cache's.
     pub fn reset(&self, revision: Revision, records: Vec<Record>) -> bool {
         let present = self.replica.view();
         let kept: BTreeSet<Arc<str>> =
@@ -71,7 +68,8 @@ impl WatchCache {
         let gone = present.range("").filter(|record| !kept.contains(&record.key));
         let mut changes: Vec<CacheChange> =
             gone.map(|record| CacheChange::Delete(Arc::clone(&record.key))).collect();
-        // Of some objects a voter tells only a digest, whose revision is when this voter saw it change; another tells the whole.
+        // Compare values too: one voter may send a trimmed object, with the revision at which it saw the change, and another the full
+        // object.
         let new = records.into_iter().filter(|record| {
             present.get(&record.key).is_none_or(|known| {
                 known.mod_revision < record.mod_revision || known.value != record.value
@@ -81,10 +79,9 @@ impl WatchCache {
         self.apply(revision, changes)
     }
 
-    /// Takes changes that come behind the mirror's revision, all up to and including `revision`.
+    /// Applies the changes after the cache's revision, up to and including `revision`.
     ///
-    /// Changes of one revision come together: an older or the same revision with changes is refused. Says whether it was
-    /// taken.
+    /// All changes of one revision must arrive together. Returns false for an older revision, or for the same revision with changes.
     pub fn apply(&self, revision: Revision, changes: Vec<CacheChange>) -> bool {
         let present = self.replica.view().revision();
         if revision < present || (revision == present && !changes.is_empty()) {
@@ -101,17 +98,17 @@ impl WatchCache {
 }
 
 impl StoreHandle for WatchCache {
-    /// Always [`StoreError::NotLeader`]: what a mirror's node writes goes to a voter's API.
+    /// Always fails with [`StoreError::NotLeader`]: workers write through a voter's API.
     fn transact(&self, _: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         ready(Err(StoreError::NotLeader { leader: None })).boxed()
     }
 
-    /// As [`StoreHandle::transact`] here.
+    /// Always fails, like [`StoreHandle::transact`] on this type.
     fn transact_in(&self, _: u64, _: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         ready(Err(StoreError::NotLeader { leader: None })).boxed()
     }
 
-    /// Always [`StoreError::NotLeader`]: a mirror may be old, and cannot find out.
+    /// Always fails with [`StoreError::NotLeader`]: the cache cannot tell whether it is stale.
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>> {
         ready(Err(StoreError::NotLeader { leader: None })).boxed()
     }
@@ -184,7 +181,7 @@ mod tests {
         WatchCache::new(MemberId(7), HistoryLimits::default())
     }
 
-    /// The kinds and keys of the events that are there now.
+    /// Drains the pending events and returns their kinds and keys.
     fn seen(watch: &mut Watch) -> Vec<(EventKind, String)> {
         let mut events = Vec::new();
         while let Some(Ok(event)) = watch.next().now_or_never() {
@@ -194,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_taken_as_they_are() {
+    fn records_are_stored_verbatim() {
         let mirror = mirror();
         assert!(mirror.reset(Revision(9), vec![record("a", 3)]));
         assert!(mirror.apply(Revision(12), vec![put("b", 5)]));
@@ -207,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_gives_watchers_the_difference_and_no_gap() {
+    fn relist_emits_differences_without_watch_gap() {
         let mirror = mirror();
         mirror.reset(Revision(9), vec![record("a", 1), record("b", 2), record("c", 3)]);
         let mut watch = mirror.watch("", Revision(9)).expect("a watch");
@@ -219,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_told_from_the_whole_and_not_from_itself() {
+    fn relist_distinguishes_trimmed_from_full_object() {
         let mirror = mirror();
         mirror.reset(Revision(9), vec![record("a", 5), record("b", 5)]);
         let mut watch = mirror.watch("", Revision(9)).expect("a watch");
@@ -230,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_state_changes_nothing() {
+    fn older_revision_is_ignored() {
         let mirror = mirror();
         assert!(mirror.reset(Revision(9), vec![record("a", 8)]));
         assert!(!mirror.reset(Revision(8), vec![record("a", 2)]));
@@ -240,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_without_changes_moves_the_mirror_on() {
+    fn empty_change_set_advances_revision() {
         let mirror = mirror();
         assert!(mirror.apply(Revision(4), Vec::new()));
         assert_eq!(mirror.local().revision(), Revision(4));
     }
 
     #[test]
-    fn a_mirror_takes_no_writes_and_no_linearizable_reads() {
+    fn cache_rejects_writes_and_linearizable_reads() {
         let mirror = mirror();
         let read = mirror.read().now_or_never().expect("at once");
         assert!(matches!(read, Err(StoreError::NotLeader { leader: None })));

@@ -1,14 +1,14 @@
-//! New versions that the cluster finds by itself. While this member leads, it looks once an hour at the file that the ClusterUpgrade's
-//! channel names, and writes what is new there into the object; everything else follows from that.
+//! Release channel for automatic OS upgrades. Once an hour, the leader fetches the ClusterUpgrade's channel file and writes any newer
+//! release into the object, which starts the upgrade.
 //!
-//! The file is JSON, as `spec` of the object has it:
+//! The file is JSON in the format of the object's `spec`:
 //!
 //! ```json
 //! {"version": "0.2.0", "image": {"digest": "sha256:…", "signature": "…", "url": "https://…"}}
 //! ```
 //!
-//! Its server is believed nothing: the image must be signed by a key of the machine config, and a version that is not later than what
-//! there is counts for nothing, so that nobody can offer an old one with a known hole again.
+//! The server is untrusted. The image must be signed by a key in the machine config, and only newer versions are accepted, which prevents a
+//! downgrade to a vulnerable release.
 
 use std::time::Duration;
 
@@ -23,24 +23,24 @@ use serde_json::json;
 
 use super::preflight::signature;
 
-/// Between two looks at the channel.
+/// Polling interval.
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// The file names one version.
+/// Maximum size of the channel file, which describes one release.
 const FILE_BYTES_MAX: usize = 64 * 1024;
 
-/// What it takes.
+/// The release channel poller.
 pub struct Channel {
     pub pipeline: Pipeline,
-    /// The way to web servers.
+    /// Client for downloads.
     pub images: Images,
     /// `cluster.upgradeKeys`
     pub keys: Vec<[u8; 32]>,
-    /// What runs here.
+    /// The version running on this machine.
     pub running: String,
 }
 
 impl Channel {
-    /// Looks again and again while this member leads; never returns.
+    /// Polls while this member is the leader. Never returns.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             loop {
@@ -54,14 +54,14 @@ impl Channel {
                         tracing::info!(%version, "the channel has a later version")
                     }
                     Ok(None) => {}
-                    Err(reason) => tracing::warn!("the channel of new versions: {reason}"),
+                    Err(reason) => tracing::warn!("cannot check the release channel: {reason}"),
                 }
                 tokio::time::sleep(INTERVAL).await;
             }
         })
     }
 
-    /// Gives the version that was written into the object, if there is a later one.
+    /// Polls once. Returns the newer version written into the object, if any.
     async fn look(&self) -> Result<Option<String>, String> {
         let key = ObjectKey::new(resources::CLUSTER_UPGRADES, "", CLUSTER);
         let view = self.pipeline.store().local();
@@ -75,7 +75,7 @@ impl Channel {
         let Some(OsRelease { version, image }) = later(&file, &known, &self.keys)? else {
             return Ok(None);
         };
-        // Refused if somebody has written the object meanwhile.
+        // The patch fails if the object has changed since it was read.
         let metadata = json!({"uid": upgrade.metadata.uid, "resourceVersion": record.mod_revision.0.to_string()});
         let patch = json!({"metadata": metadata, "spec": {"version": version, "image": image}});
         let step = Step::Patch { key, subresource: None, patch };
@@ -98,16 +98,16 @@ impl Channel {
     }
 }
 
-/// What the file offers, if it is later than what is known.
+/// Returns the file's release if it is newer than the known one.
 fn later(file: &[u8], known: &OsRelease, keys: &[[u8; 32]]) -> Result<Option<OsRelease>, String> {
     let offered: OsRelease = serde_json::from_slice(file)
-        .map_err(|error| format!("its file makes no sense: {error}"))?;
+        .map_err(|error| format!("cannot parse the channel file: {error}"))?;
     if !offered.is_later_than(known) {
         return Ok(None);
     }
     if keys.is_empty() {
         return Err(
-            "without cluster.upgradeKeys in the machine config nothing is taken from it".to_owned()
+            "a release channel requires cluster.upgradeKeys in the machine config".to_owned()
         );
     }
     match signature(&offered.image, keys) {
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_later_version_that_is_signed_is_taken() {
+    fn channel_accepts_only_newer_signed_release() {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a key");
         let key: [u8; 32] = pair.public_key().as_ref().try_into().expect("32 bytes");
         let signature = STANDARD.encode(pair.sign(signed_line(&[0xab; 32]).as_bytes()));

@@ -1,4 +1,4 @@
-//! Where an image comes from: another machine that has it, or else the place that the order names.
+//! OS image download: from a peer that has the image, or else from the URL or registry in the upgrade request.
 
 use std::io;
 use std::sync::Arc;
@@ -19,40 +19,42 @@ use tokio::time::timeout;
 
 use super::receive::Body;
 
-/// How long another machine may take for its answer: it may have to look for the file on a slow disk.
+/// Timeout for a peer's response, which may have to find the file on a slow disk.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The way to others.
+/// The sources of OS images.
 pub struct Sources {
     /// This machine's name.
     pub name: String,
-    /// Which machines there are, and what is in their slots.
+    /// Cluster state, which lists the machines and their boot slots.
     pub state: Arc<dyn StoreHandle>,
-    /// Their keys.
+    /// Provides the machines' keys.
     pub directory: watch::Receiver<MachineDirectory>,
     pub peers: Arc<Peers>,
-    /// The way to registries and web servers.
+    /// Client for registries and web servers.
     pub images: Images,
 }
 
-/// An image as it comes, and how long it is, if that is known.
+/// An image stream and its length, if known.
 pub(crate) type ImageStream = (Option<u64>, Body);
 
 impl Sources {
-    /// The image from the first that has it; the error says why there is none.
+    /// Opens the image from the first source that has it.
     pub(crate) async fn open(&self, image: &OsImage) -> Result<ImageStream, String> {
         let holders = holders(&self.state.local(), &image.digest, &self.name);
         let mut last = None;
         for machine in holders {
             match timeout(PATIENCE, self.ask(&machine, &image.digest)).await {
                 Ok(Ok(offer)) => return Ok(offer),
-                Ok(Err(reason)) => last = Some(format!("{machine} does not give it: {reason}")),
-                Err(_) => last = Some(format!("{machine} does not answer")),
+                Ok(Err(reason)) => {
+                    last = Some(format!("cannot fetch the image from {machine}: {reason}"))
+                }
+                Err(_) => last = Some(format!("timed out fetching the image from {machine}")),
             }
         }
         let Some(place) = place_of(image)? else {
             return Err(last.unwrap_or_else(|| {
-                "no machine has it, and it is to be had nowhere else".to_owned()
+                "no machine has the image, and no URL or registry reference is set".to_owned()
             }));
         };
         let file = self.images.file(&place).await.map_err(|error| error.to_string())?;
@@ -62,14 +64,14 @@ impl Sources {
 
     async fn ask(&self, machine: &str, digest: &str) -> Result<ImageStream, String> {
         let key = self.directory.borrow().get(machine).map(|entry| entry.key.clone());
-        let key = key.ok_or("it is no machine of this cluster")?;
+        let key = key.ok_or("the machine is not in this cluster")?;
         let session = self.peers.open(&key, Protocol::Image).await?;
         let (bytes, stream) = peer_to_peer_protocol::ask(session.stream, digest).await?;
         Ok((Some(bytes), body(stream, bytes).boxed()))
     }
 }
 
-/// What comes on a session, so many bytes of it.
+/// Streams exactly this many bytes from a session.
 fn body(
     stream: impl AsyncRead + Unpin + Send + 'static,
     bytes: u64,
@@ -81,7 +83,7 @@ fn body(
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         let most = left.min(PIECE_BYTES as u64);
         match (&mut stream).take(most).read_buf(&mut piece).await? {
-            0 => Err(io::Error::other(format!("it broke off {left} bytes before its end"))),
+            0 => Err(io::Error::other(format!("the transfer ended with {left} bytes missing"))),
             read => Ok(Some((Bytes::from(piece), (stream, left.saturating_sub(read as u64))))),
         }
     })
@@ -101,7 +103,7 @@ fn place_of(image: &OsImage) -> Result<Option<ArtifactSource>, String> {
     })
 }
 
-/// The machines that have the image in a slot, from the one after this by name, so that not all ask the same.
+/// Returns the machines that have the image in a slot, starting after this one in name order to spread the load.
 fn holders(view: &View, digest: &str, me: &str) -> Vec<String> {
     let has = |status: &OsStatus| {
         let slots = [Some(&status.running), status.other.as_ref()];
@@ -127,7 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn machines_that_have_the_image_are_asked_from_the_next_one_on() {
+    async fn image_holders_are_ordered_starting_after_this_machine() {
         let store = EphemeralStore::default();
         let slot = |digest: &str| json!({"version": "0.2.0", "digest": digest});
         let machines = [
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_that_breaks_off_is_no_whole_one() {
+    async fn truncated_transfer_is_an_error() {
         let collect = |sent: &'static [u8]| async move {
             let pieces: Vec<Bytes> = body(sent, 5).try_collect().await?;
             Ok::<_, io::Error>(pieces.concat())
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn place_is_what_the_order_says() {
+    fn image_location_comes_from_upgrade_request() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let image = OsImage { digest: digest.clone(), ..OsImage::default() };
         assert_eq!(place_of(&image), Ok(None));

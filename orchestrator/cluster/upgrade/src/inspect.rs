@@ -1,4 +1,4 @@
-//! Reads an image once and says what it is: its digest, and whether all is there that it says of itself.
+//! OS image inspection: computes the digest and verifies the sections against the manifest in one pass.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -7,17 +7,17 @@ use podium_images::Digest;
 use podium_init::os_image::{HEAD_BYTES, Manifest, NotAnImage, sections};
 use ring::digest::{Context, SHA256};
 
-/// What is read at once.
+/// Read buffer size.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// What a file is.
+/// The result of inspecting an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ImageInfo {
-    /// `sha256:…` of all of it.
+    /// `sha256:…` of the whole file.
     pub(crate) digest: String,
-    /// Why it would not boot, if it would not.
+    /// The reason why the image would not boot, if any.
     pub(crate) damage: Option<String>,
-    /// The feature level of the store that it reads; 0 if it does not say.
+    /// The store feature level that the image supports, or 0 if unspecified.
     pub(crate) store_level: u32,
 }
 
@@ -29,7 +29,7 @@ struct ImageSection {
     sum: Context,
 }
 
-/// Blocks for as long as it takes to read and hash the file: a second, where machines are emulated.
+/// Reads and hashes the image with blocking I/O, which takes about a second under emulation.
 pub(crate) fn examine(mut image: impl Read) -> io::Result<ImageInfo> {
     let mut piece = Vec::with_capacity(HEAD_BYTES);
     image.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut piece)?;
@@ -61,7 +61,7 @@ fn parts(head: &[u8]) -> Result<Vec<ImageSection>, NotAnImage> {
     let (manifest, sections) = (Manifest::read(head)?, sections(head)?);
     let part = |(name, wanted): (String, [u8; 32])| {
         let section = sections.iter().find(|section| section.name == name);
-        // One that is missing has the digest of nothing.
+        // A missing section hashes as empty.
         let range = section.map_or(0..0, |it| it.offset..it.offset.saturating_add(it.length));
         ImageSection { name, range, wanted, sum: Context::new(&SHA256) }
     };
@@ -69,7 +69,7 @@ fn parts(head: &[u8]) -> Result<Vec<ImageSection>, NotAnImage> {
 }
 
 impl ImageSection {
-    /// Takes what belongs to it of the bytes that begin at `at` in the file.
+    /// Hashes this section's share of the bytes at file offset `at`.
     fn take(&mut self, at: usize, bytes: &[u8]) {
         let start = self.range.start.max(at) - at;
         let end = self.range.end.clamp(at, at + bytes.len()) - at;
@@ -85,7 +85,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// An image with this manifest and two sections beside it, the second of which is longer than what is read at once.
+    /// Builds an image with this manifest and two more sections, the second larger than the read buffer.
     pub(crate) fn image(manifest: &Manifest) -> Vec<u8> {
         let sections = [(".initrd", vec![1; 5000]), (".linux", vec![2; 3 * PIECE_BYTES])];
         let digest = |bytes: &[u8]| -> [u8; 32] {
@@ -114,7 +114,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn image_that_is_cut_or_changed_is_seen_to_be_damaged() {
+    fn truncated_or_modified_image_is_detected() {
         let version = OsVersion { major: 0, minor: 2, patch: 0 };
         let whole = image(&Manifest { version, store: 7, ..Manifest::default() });
         let damage = |bytes: &[u8]| examine(bytes).expect("read").damage;

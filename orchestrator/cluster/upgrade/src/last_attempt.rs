@@ -1,4 +1,4 @@
-//! The note of the order that was booted last. It is on STATE, where the version before it finds it if the machine comes back with that.
+//! Record of the last upgrade boot attempt. It is on the STATE partition, where the previous version finds it after a rollback.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use podium_node_common::atomic_file;
 
-/// How often a generation of the order was booted.
+/// The number of boot attempts for one generation of the upgrade request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootAttempts {
     pub(crate) generation: i64,
@@ -14,7 +14,7 @@ pub(crate) struct BootAttempts {
 }
 
 impl BootAttempts {
-    /// What was noted last. A note that cannot be read is none: then the order is tried once more.
+    /// Reads the record. An unreadable record counts as no attempt, so the upgrade is tried again.
     pub(crate) fn read(note: &Path) -> Self {
         let text = fs::read_to_string(note).unwrap_or_default();
         let (generation, times) = text.trim().split_once(' ').unwrap_or_default();
@@ -22,13 +22,13 @@ impl BootAttempts {
         Self { generation: generation.unwrap_or_default(), times: times.unwrap_or_default() }
     }
 
-    /// With this generation booted once more.
+    /// Adds one attempt for this generation.
     pub(crate) fn and(self, generation: i64) -> Self {
         let times = if self.generation == generation { self.times } else { 0 };
         Self { generation, times: times.saturating_add(1) }
     }
 
-    /// Notes it, durably.
+    /// Durably writes the record.
     pub(crate) fn keep(self, note: &Path) -> io::Result<()> {
         fs::create_dir_all(note.parent().unwrap_or(note))?;
         atomic_file::replace(note, format!("{} {}\n", self.generation, self.times).as_bytes())
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_tried_outlives_a_boot() {
+    fn boot_attempts_persist_across_reboot() {
         let folder = tempfile::tempdir().expect("a folder");
         let note = folder.path().join("os/tried");
         assert_eq!(BootAttempts::read(&note), BootAttempts::default());

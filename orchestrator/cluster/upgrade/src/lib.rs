@@ -1,16 +1,15 @@
-//! Versions of the operating system on this machine: gets the one that it should have, checks it, puts it into the other slot, and has
-//! it booted.
+//! Node-side A/B OS upgrade: fetches the requested image, validates it, writes it to the inactive boot slot and reboots into it.
 //!
 //! ```text
-//!  Machine.spec.os ──► order ──┬─► fetch ─► receive ─► slot        (or an upload, by way of the API)
-//!  slots, what was tried ──┘   └─► announce ─► PID 1: boot it
+//!  Machine.spec.os ──► plan ───┬─► fetch ─► receive ─► slot        (or an upload through the API)
+//!  slots, boot attempts ───┘   └─► announce ─► PID 1: boot the slot
 //!        │
-//!        └──► Machine.status.os; and other machines get from here what is in the slots: podium_node_images::peer_to_peer_protocol
+//!        └──► Machine.status.os; peers download slot images through podium_node_images::peer_to_peer_protocol
 //! ```
 //!
-//! What is decided is in [`planner`] and [`preflight`], without I/O; it is decided anew whenever the order or the slots change. Deliberately
-//! elsewhere: which machine gets what when (`podium_controllers::cluster_upgrade`), how slots are written so that one always boots
-//! (`podium_init::slots`), and whether a version stays (PID 1, by `podium_node_health::self_check`).
+//! [`planner`] and [`preflight`] decide without I/O, whenever the request or the slots change. Other components handle rollout order
+//! (`podium_controllers::cluster_upgrade`), crash-safe slot writes (`podium_init::slots`) and boot assessment (PID 1, using
+//! `podium_node_health::self_check`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -63,69 +62,68 @@ pub use fetch::Sources;
 pub use receive::Body;
 pub use slot_inventory::SlotInventory;
 
-/// Where an image waits for its checks: in memory.
+/// In-memory directory that holds an image during validation.
 const WAITING: &str = "/run/podium/os";
-/// The boot manager that came with what runs.
+/// The boot manager bundled with the running version.
 const LOADER: &str = "/lib/podium/loader.efi";
-/// How long pods may take that are still there when the machine goes down for another version.
+/// Grace period for pods that remain when the machine reboots for an upgrade.
 const GRACE: Duration = Duration::from_secs(90);
-/// So many machines at once get an image from here. The others ask one that has it by then.
+/// Maximum concurrent image transfers to peers. Rejected peers try another machine that has the image by then.
 const GIVING_MAX: usize = 2;
-/// A machine that pulls a container's image asks for several layers at once.
+/// Number of container layer transfers that count as one image, since a pull requests several at once.
 const LAYERS_FOR_AN_IMAGE: u32 = 4;
-/// What did not work is tried again after this…
+/// Initial retry backoff, doubled after each failure.
 const RETRY_MIN: Duration = Duration::from_secs(10);
-/// …and each time after twice as long, but for this.
+/// Maximum retry backoff.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// What it takes.
+/// Dependencies of the OS upgrader.
 pub struct UpgradeContext {
-    /// Where images come from.
     pub sources: Sources,
-    /// The API, which is told before the machine goes down.
+    /// API client, used to announce a reboot.
     pub client: SharedClient,
-    /// What runs.
+    /// The running version.
     pub running: OsVersion,
-    /// What PID 1 says of the slots.
+    /// Boot slot status from PID 1.
     pub slots: watch::Receiver<SlotsStatus>,
-    /// Whose signatures count: `cluster.upgradeKeys`.
+    /// Trusted image signing keys: `cluster.upgradeKeys`.
     pub keys: Vec<[u8; 32]>,
-    /// The lowest level of programs that read this machine's config.
+    /// The config level that a version needs to read this machine's config.
     pub config: u32,
-    /// Its own copy of the store, if it has one.
+    /// The local store replica, if any.
     pub member: Option<Arc<RaftStore>>,
-    /// On STATE: where the order is noted that was booted last.
+    /// Path of the last boot attempt record on the STATE partition.
     pub note: PathBuf,
 }
 
-/// See the module.
+/// This machine's OS upgrader.
 pub struct OsUpgrader {
     parts: UpgradeContext,
     running: OsImageId,
     shelf: watch::Sender<SlotInventory>,
     status: watch::Sender<OsStatus>,
     known: Mutex<DigestCache>,
-    /// Held by whoever writes to the boot partition, or has PID 1 do it.
+    /// Held while this process, or PID 1 on its behalf, writes to the boot partition.
     writing: Arc<Mutex<()>>,
     giving: Semaphore,
 }
 
-/// What has come of the order so far.
+/// Progress of the current upgrade request.
 #[derive(Default)]
 struct Progress {
     order: Option<OsOrder>,
-    /// The way of its image into a slot, while it is on it.
+    /// The running task that stages the image, if any.
     work: JoinSet<Result<(), ReceiveError>>,
     refusals: Vec<OsRefusal>,
-    /// Why it does not go on, in words.
+    /// The error that blocks progress.
     trouble: String,
     pause: Duration,
-    /// Nothing is tried before.
+    /// Earliest time of the next attempt.
     due: Option<Instant>,
 }
 
 impl Progress {
-    /// The order is this from now on.
+    /// Sets the current request, and resets progress if it has changed.
     fn follow(&mut self, order: Option<OsOrder>) {
         if self.order != order {
             *self = Self { order, ..Self::default() };
@@ -140,7 +138,7 @@ impl Progress {
         *self = Self { order: self.order.take(), ..Self::default() };
     }
 
-    /// It did not work, and is tried again later.
+    /// Records a failure and schedules a retry.
     fn put_off(&mut self, why: ReceiveError) {
         let (refusals, trouble) = match why {
             ReceiveError::Refused(refusals) => (refusals, String::new()),
@@ -148,10 +146,10 @@ impl Progress {
         };
         if (&self.refusals, &self.trouble) != (&refusals, &trouble) {
             for OsRefusal { check, found, .. } in &refusals {
-                tracing::warn!("another version is refused: {check}: {found}");
+                tracing::warn!("the OS upgrade is refused: {check}: {found}");
             }
             if !trouble.is_empty() {
-                tracing::warn!("another version has to wait: {trouble}");
+                tracing::warn!("the OS upgrade failed and will be retried: {trouble}");
             }
         }
         (self.refusals, self.trouble) = (refusals, trouble);
@@ -161,7 +159,7 @@ impl Progress {
 }
 
 impl OsUpgrader {
-    /// Of this machine. Nothing happens before [`OsUpgrader::run`].
+    /// Creates the upgrader, which is idle until [`OsUpgrader::run`].
     pub fn new(parts: UpgradeContext) -> Arc<Self> {
         let running = OsSlot { version: parts.running.to_string(), ..OsSlot::default() };
         let status = OsStatus { running: running.clone(), ..OsStatus::default() };
@@ -176,18 +174,18 @@ impl OsUpgrader {
         })
     }
 
-    /// For `Machine.status.os`.
+    /// Subscribes to the value for `Machine.status.os`.
     pub fn status(&self) -> watch::Receiver<OsStatus> {
         self.status.subscribe()
     }
 
-    /// What is in the slots.
+    /// Subscribes to the boot slot inventory.
     pub fn shelf(&self) -> watch::Receiver<SlotInventory> {
         self.shelf.subscribe()
     }
 
-    /// Does what the order of this machine says; never returns. Begins when the machine is `registered`: to read the slots is work that
-    /// is not to hold up a boot.
+    /// Reconciles this machine's upgrade request forever. Starts once the machine is `registered`, so that reading the slots does not delay
+    /// boot.
     pub fn run(self: Arc<Self>, mut registered: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // The sender lives as long as the node.
@@ -232,7 +230,7 @@ impl OsUpgrader {
         })
     }
 
-    /// Takes an image that somebody sends, `bytes` long, into the other slot. Nothing is written if it is refused.
+    /// Stages an uploaded image of `bytes` bytes in the inactive slot. Nothing is written if it is rejected.
     pub async fn take(
         &self,
         image: &OsImage,
@@ -248,11 +246,11 @@ impl OsUpgrader {
         let expected = ExpectedImage { image, version: None, bytes: Some(bytes) };
         self.obtain(expected, body, &machine).await.map_err(|not_taken| match not_taken {
             ReceiveError::Refused(refusals) => refusals,
-            ReceiveError::Broken(found) => vec![refusal("image", found, "send it again")],
+            ReceiveError::Broken(found) => vec![refusal("image", found, "upload the image again")],
         })
     }
 
-    /// Gives another machine what it asks for, if it is here and not too many get something already.
+    /// Serves an OS image or container layer to a peer, if it is available and the transfer limit allows.
     pub async fn give(&self, session: impl Session) -> Result<(), FrameError> {
         let mut kept = None;
         let place = &mut kept;
@@ -289,7 +287,7 @@ impl OsUpgrader {
         self.parts.slots.borrow().partition.clone()
     }
 
-    /// Says how far the order is; gives what is to be done.
+    /// Publishes the upgrade status and returns the next action.
     fn tell(&self, progress: &Progress, tried: BootAttempts) -> Action {
         let shelf = self.shelf.borrow();
         let here = Slots {
@@ -311,7 +309,7 @@ impl OsUpgrader {
         act
     }
 
-    /// Looks at the slots again.
+    /// Refreshes the boot slot inventory.
     async fn look(&self) {
         let (status, running) = (self.parts.slots.borrow().clone(), self.running);
         let mut known = self.known.lock().await;
@@ -327,11 +325,11 @@ impl OsUpgrader {
                     news
                 });
             }
-            Err(error) => tracing::error!(%error, "the slots cannot be looked at"),
+            Err(error) => tracing::error!(%error, "cannot inspect the boot slots"),
         }
     }
 
-    /// What an image is held against; `goes_down`: whether the machine boots it.
+    /// Collects the inputs to the preflight checks. `goes_down` means that the machine will reboot into the image.
     async fn facts(&self, goes_down: bool) -> PreflightInputs {
         self.look().await;
         let looked = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
@@ -352,14 +350,14 @@ impl OsUpgrader {
         }
     }
 
-    /// What a version has to know that is to read the state here.
+    /// Returns the feature level needed to read the local state.
     fn store_level(&self) -> FeatureLevel {
         let has_key = self.parts.member.as_ref().is_some_and(|store| store.key().is_some());
         let own = if has_key { FeatureLevel::ENCRYPTED } else { FeatureLevel::FIRST };
         own.max(self.parts.sources.state.status().feature_level)
     }
 
-    /// All who vote in the store, and whether each serves.
+    /// Returns all voters and whether each is Ready.
     fn voters(&self) -> Vec<(String, bool)> {
         let view = self.parts.sources.state.local();
         let directory = self.parts.sources.directory.borrow();
@@ -379,7 +377,7 @@ impl OsUpgrader {
         self.obtain(expected, body, &machine).await
     }
 
-    /// Gets an image into the other slot.
+    /// Receives, validates and writes an image to the inactive slot.
     async fn obtain(
         &self,
         expected: ExpectedImage<'_>,
@@ -388,11 +386,12 @@ impl OsUpgrader {
     ) -> Result<(), ReceiveError> {
         let alone = Arc::clone(&self.writing).lock_owned().await;
         let (version, file) = receive(expected, body, machine, Path::new(WAITING)).await?;
-        let path =
-            self.partition().ok_or_else(|| ReceiveError::Broken("the slots are gone".into()))?;
+        let path = self
+            .partition()
+            .ok_or_else(|| ReceiveError::Broken("the boot partition is unavailable".into()))?;
         self.known.lock().await.retain(|(known, _), _| *known == self.running);
         let staged = spawn_blocking(move || {
-            // Nobody else may write before, even if this was given up.
+            // Hold the lock until the write ends, even if the caller is cancelled.
             let _alone = alone;
             Partition::open(&path)?.stage(version, &file)
         });
@@ -400,7 +399,7 @@ impl OsUpgrader {
             Ok(_) => {}
             Err(error @ SlotsError::NoRoom(_)) => {
                 let found = format!("{:#}", anyhow::Error::from(error));
-                return Err(refusal("room", found, "take a smaller image").into());
+                return Err(refusal("room", found, "use a smaller image").into());
             }
             Err(error) => {
                 return Err(ReceiveError::Broken(format!("{:#}", anyhow::Error::from(error))));
@@ -409,33 +408,39 @@ impl OsUpgrader {
         self.look().await;
         let holds = |slot: &OsSlot| slot.digest == expected.image.digest;
         if !self.shelf.borrow().other.as_ref().is_some_and(holds) {
-            let found = format!("the slot does not hold {version}, which was written to it");
+            let found = format!("cannot verify {version} after writing it to the boot slot");
             return Err(ReceiveError::Broken(found));
         }
         tracing::info!(%version, "the other slot has an image");
         Ok(())
     }
 
-    /// Has the other slot booted; returns only if that is not to be, and why.
+    /// Reboots into the inactive slot. Returns only on failure.
     async fn boot(&self, order: &OsOrder, tried: &mut BootAttempts) -> ReceiveError {
         let machine = self.facts(true).await;
         let mut refusals = of_order(&order.image, Some(&order.version), &machine);
         let manifest = match self.staged(order).await {
             Ok(manifest) => manifest,
-            Err(error) => return ReceiveError::Broken(format!("the other slot: {error:#}")),
+            Err(error) => {
+                return ReceiveError::Broken(format!(
+                    "cannot read the inactive boot slot: {error:#}"
+                ));
+            }
         };
-        // The cluster may have changed since it was put there.
+        // The cluster may have changed since the image was staged.
         refusals.extend(of_image(&manifest, Some(&order.version), None, &machine));
         if !refusals.is_empty() {
             return ReceiveError::Refused(refusals);
         }
         let _alone = self.writing.lock().await;
         if let Err(why) = announce(&*self.parts.client, self.name(), order).await {
-            return ReceiveError::Broken(format!("the machine stays up: {why}"));
+            return ReceiveError::Broken(format!(
+                "cannot announce the reboot, so the machine stays up: {why}"
+            ));
         }
         let before = *tried;
         *tried = before.and(order.generation);
-        // Known before it happens: whoever comes back with the old version is to know that this one was tried.
+        // Record the attempt first, so that the old version sees it after a rollback.
         let booted = match tried.keep(&self.parts.note) {
             Ok(()) => init_client::boot_slot(manifest.version, GRACE).await,
             Err(error) => Err(error.into()),
@@ -446,15 +451,16 @@ impl OsUpgrader {
         };
         *tried = before;
         if let Err(error) = before.keep(&self.parts.note) {
-            tracing::warn!(%error, "it stays noted that a version was tried, which was not");
+            tracing::warn!(%error, "cannot revert the record of a boot attempt that did not happen");
         }
         ReceiveError::Broken(format!("{error:#}"))
     }
 
-    /// What the image in the other slot says of itself.
+    /// Reads the manifest of the image in the inactive slot.
     async fn staged(&self, order: &OsOrder) -> anyhow::Result<Manifest> {
-        let path = self.partition().context("it is gone")?;
-        let image = self.image_with(&order.image.digest).context("it holds another image")?;
+        let path = self.partition().context("the boot partition is unavailable")?;
+        let image =
+            self.image_with(&order.image.digest).context("the slot holds a different image")?;
         let read = move || {
             let (file, mut head) = (Partition::open(&path)?.read(image)?, Vec::new());
             file.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
@@ -463,7 +469,7 @@ impl OsUpgrader {
         spawn_blocking(read).await?
     }
 
-    /// Once what runs is blessed, its boot manager is the one to have; gives whether that is settled.
+    /// Installs the running version's boot manager once that version is blessed. Returns whether no further attempt is needed.
     async fn renew_loader(&self) -> bool {
         if !self.parts.slots.borrow().blessed {
             return false;
@@ -478,18 +484,18 @@ impl OsUpgrader {
         match renewed.await.map_err(anyhow::Error::from).flatten() {
             Ok(true) => tracing::info!("the boot manager was replaced by this version's"),
             Ok(false) => {}
-            // The one that is there has just booted this version.
-            Err(error) => tracing::warn!("the boot manager stays as it is: {error:#}"),
+            // The existing boot manager has just booted this version, so it works.
+            Err(error) => tracing::warn!("cannot update the boot manager: {error:#}"),
         }
         true
     }
 }
 
-/// What news say of this machine's order; nothing if they are about others.
+/// Extracts this machine's upgrade request from watch events. Returns `None` if they concern only other machines.
 fn order_in(news: &InformerEvent, own: &str) -> Option<Option<OsOrder>> {
     let read = |value: &[u8]| serde_json::from_slice::<Machine>(value).ok()?.spec.os;
     match news {
-        // Names that begin with this one's are there too.
+        // The prefix watch also matches longer names.
         InformerEvent::All(records) => {
             let record = records.iter().find(|record| &*record.key == own);
             Some(record.and_then(|record| read(&record.value)))
@@ -501,7 +507,7 @@ fn order_in(news: &InformerEvent, own: &str) -> Option<Option<OsOrder>> {
     }
 }
 
-/// What `/run` can take, which is a fifth of the memory at most.
+/// Returns the memory available to `/run`, at most a fifth of the total.
 pub fn free_memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kibibytes = |name: &str| -> u64 {

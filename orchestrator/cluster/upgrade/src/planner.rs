@@ -1,4 +1,4 @@
-//! What a machine does about the version that it should have. Pure: from the order, and from what its slots hold.
+//! OS upgrade state machine. It derives the phase and next action from the request and the boot slots, without I/O.
 //!
 //! ```text
 //!  Fetching ──► Staged ──► Booting ──► Trying ──► Running
@@ -7,38 +7,37 @@
 //!  Refused                            FellBack
 //! ```
 //!
-//! Each is read from the machine again, so it does not matter which of them this program has seen.
+//! It is level-triggered: the phase is always recomputed from the machine's state, regardless of the phases that this process has seen.
 
 use podium_types::{OsOrder, OsPhase, OsRefusal, OsSlot, OsStatus};
 
 use super::last_attempt::BootAttempts;
 
-/// How often a version is booted for one generation of the order although nothing tells what became of it: the power may go between
-/// the order to boot and the boot.
+/// Maximum boot attempts without a recorded outcome per request generation. Power may fail between the boot request and the boot.
 const BOOTS_MAX: u32 = 3;
 
-/// The machine.
+/// The machine's observed state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slots<'a> {
-    /// What runs.
+    /// The running slot.
     pub(crate) running: &'a OsSlot,
-    /// What is in the other slot, …
+    /// The inactive slot.
     pub(crate) other: Option<&'a OsSlot>,
-    /// …and why it does not run although it was to, if it was.
+    /// The reason why booting the inactive slot failed, if it did.
     pub(crate) failed: Option<&'a str>,
-    /// The order that was booted last.
+    /// The last boot attempt.
     pub(crate) tried: BootAttempts,
-    /// Why the order was refused when it was looked at last, if it was.
+    /// Failed checks from the last evaluation.
     pub(crate) refusals: &'a [OsRefusal],
 }
 
-/// What is to be done; also about what was refused, after a while: the reason may have passed.
+/// The next action. Rejected requests are retried later, because the cause may be temporary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Nothing,
-    /// Get the image, check it, and put it into the other slot.
+    /// Fetch, validate and stage the image in the inactive slot.
     Fetch,
-    /// Boot what is in the other slot, if nothing speaks against it by now.
+    /// Boot the inactive slot if the checks still pass.
     Boot,
 }
 
@@ -58,7 +57,7 @@ pub(crate) fn next(order: Option<&OsOrder>, here: &Slots<'_>) -> (OsStatus, Acti
 
 fn judge<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action) {
     let holds = |slot: &OsSlot| !slot.digest.is_empty() && slot.digest == order.image.digest;
-    // Of what runs on a machine without slots only the version is known.
+    // A machine without slots knows only its running version, not its digest.
     let runs = here.running.digest.is_empty() && here.running.version == order.version;
     if runs || holds(here.running) {
         let phase = if here.running.blessed { OsPhase::Running } else { OsPhase::Trying };
@@ -69,7 +68,7 @@ fn judge<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action) {
     match (here.other.filter(|slot| holds(slot)), here.failed) {
         (Some(_), Some(why)) if times > 0 => (OsPhase::FellBack, why, Action::Nothing),
         (Some(_), _) if times >= BOOTS_MAX => {
-            let why = "it was to boot again and again, and did not";
+            let why = "the new version did not boot after repeated attempts";
             (OsPhase::FellBack, why, Action::Nothing)
         }
         (Some(_), _) if order.boot && refused => (OsPhase::Refused, "", Action::Boot),
@@ -90,14 +89,14 @@ mod tests {
         OsSlot { version: version.to_owned(), digest: format!("sha256:{version}"), blessed }
     }
 
-    /// An order for 0.2.0 of generation 7.
+    /// An upgrade request for 0.2.0 at generation 7.
     fn order(boot: bool) -> OsOrder {
         let image = OsImage { digest: "sha256:0.2.0".to_owned(), ..OsImage::default() };
         OsOrder { version: "0.2.0".to_owned(), image, boot, generation: 7 }
     }
 
     #[test]
-    fn machine_does_what_is_missing_and_says_how_far_it_is() {
+    fn planner_returns_phase_and_next_action() {
         let (old, new, on_trial) = (slot("0.1.0", true), slot("0.2.0", true), slot("0.2.0", false));
         let refusal = [OsRefusal { check: "room".to_owned(), ..OsRefusal::default() }];
         let damaged = OsSlot { digest: String::new(), ..on_trial.clone() };
@@ -128,21 +127,21 @@ mod tests {
                 OsPhase::FellBack,
                 Action::Nothing,
             ),
-            // Under another generation it is tried again…
+            // A new generation is retried.
             (
                 true,
                 Slots { failed: Some("why"), tried: tried(6, 1), ..staged },
                 OsPhase::Booting,
                 Action::Boot,
             ),
-            // …and one that is gone is fetched again, whatever was tried.
+            // A missing image is fetched again, regardless of earlier attempts.
             (
                 true,
                 Slots { failed: Some("why"), tried: tried(7, 1), ..usual },
                 OsPhase::Fetching,
                 Action::Fetch,
             ),
-            // So is one that cannot be read.
+            // An unreadable image is fetched again too.
             (true, Slots { other: Some(&damaged), ..usual }, OsPhase::Fetching, Action::Fetch),
             (
                 true,

@@ -1,7 +1,6 @@
-//! Whether a machine takes an image: every check that fails, what it has found, and what to do. Pure; docs/upgrades.md has the list.
+//! OS upgrade preflight checks, without I/O. Each failure reports a finding and a remedy; docs/upgrades.md lists them.
 //!
-//! They are made in the order of what they cost: of the order alone, of the image's head, of all of it. Nothing is written to the
-//! boot partition before all have passed.
+//! Checks run cheapest first: the request, the image header, then the whole image. Nothing is written to the boot partition until all pass.
 
 use std::collections::BTreeMap;
 
@@ -14,30 +13,29 @@ use podium_init::protocol::SlotsStatus;
 use podium_types::{OsImage, OsRefusal};
 use ring::signature::{ED25519, UnparsedPublicKey};
 
-/// What a machine holds against an image.
+/// The machine state that an image is checked against.
 #[derive(Clone, Debug)]
 pub(crate) struct PreflightInputs {
-    /// Its name.
+    /// The machine's name.
     pub(crate) name: String,
-    /// What it runs.
+    /// The running image.
     pub(crate) running: OsImageId,
-    /// Whether it has slots.
     pub(crate) slots: SlotsStatus,
-    /// Whose signatures count, if the machine config names anybody: Ed25519 public keys.
+    /// Trusted Ed25519 signing keys from the machine config, if any.
     pub(crate) keys: Vec<[u8; 32]>,
-    /// As which level its config is written…
+    /// The level of the machine config.
     pub(crate) config: u32,
-    /// …and the cluster's state.
+    /// The feature level of the cluster state.
     pub(crate) store: u32,
-    /// The drivers of disks and links in use, and what each is for.
+    /// Drivers of the disks and network interfaces in use, each with a device that needs it.
     pub(crate) drivers: BTreeMap<String, String>,
-    /// How much the boot partition takes.
+    /// Space available on the boot partition.
     pub(crate) slot_bytes: u64,
-    /// How much can be kept in memory until it is there.
+    /// Memory available to buffer the image.
     pub(crate) memory_bytes: u64,
-    /// Whether what runs can be fallen back to.
+    /// Whether the running version is a valid rollback target.
     pub(crate) fallback: Result<(), String>,
-    /// All who vote in the store, and whether each serves; nobody if the machine does not go down for this.
+    /// All voters and whether each is Ready. Empty if the machine will not reboot.
     pub(crate) voters: Vec<(String, bool)>,
 }
 
@@ -45,21 +43,22 @@ pub(crate) fn refusal(check: &str, found: impl Into<String>, advice: &str) -> Os
     OsRefusal { check: check.to_owned(), found: found.into(), advice: advice.to_owned() }
 }
 
-/// Of what is known before anything is fetched. `version`: the one that was asked for, if one was.
+/// Runs the checks that need no download. `version` is the requested version, if any.
 pub(crate) fn of_order(
     image: &OsImage,
     version: Option<&str>,
     machine: &PreflightInputs,
 ) -> Vec<OsRefusal> {
     let version = version.and_then(|version| version.parse::<OsVersion>().err());
-    let version =
-        version.map(|error| refusal("version", error.to_string(), "name the image's own version"));
+    let version = version
+        .map(|error| refusal("version", error.to_string(), "specify the image's own version"));
     let fallback = machine.fallback.clone().map_err(|found| {
-        let advice = "wait until it is blessed; one that is damaged is repaired by another version in the other slot";
+        let advice = "wait until the running version is blessed; if it is damaged, install another version in the other slot";
         refusal("fallback", found, advice)
     });
-    let quorum = can_spare(&machine.name, &machine.voters)
-        .map_err(|found| refusal("quorum", found, "wait for it, or bring it back"));
+    let quorum = can_spare(&machine.name, &machine.voters).map_err(|found| {
+        refusal("quorum", found, "wait for the unavailable voter, or bring it back")
+    });
     [firmware(&machine.slots), signature(image, &machine.keys), version]
         .into_iter()
         .chain([fallback.err(), quorum.err()])
@@ -67,12 +66,14 @@ pub(crate) fn of_order(
         .collect()
 }
 
-/// A machine that cannot fall back is not upgraded.
+/// Rejects a machine that cannot roll back.
 fn firmware(slots: &SlotsStatus) -> Option<OsRefusal> {
     match (&slots.trouble, &slots.partition) {
-        (Some(trouble), _) => {
-            Some(refusal("firmware", trouble.clone(), "until then it keeps its version"))
-        }
+        (Some(trouble), _) => Some(refusal(
+            "firmware",
+            trouble.clone(),
+            "the machine keeps its current version until this is fixed",
+        )),
         (None, None) => {
             Some(refusal("firmware", "the machine's slots are not known yet", "try again soon"))
         }
@@ -80,16 +81,20 @@ fn firmware(slots: &SlotsStatus) -> Option<OsRefusal> {
     }
 }
 
-/// Also refuses what is no digest: nothing could be compared with it.
+/// Verifies the signature. Also rejects a malformed digest, which could not be compared with anything.
 pub(super) fn signature(image: &OsImage, keys: &[[u8; 32]]) -> Option<OsRefusal> {
     let Some(digest) = sha256_of(&image.digest) else {
-        let found = format!("{:?} is no digest of an image", image.digest);
-        return Some(refusal("digest", found, "name it as sha256: and 64 hexadecimal digits"));
+        let found = format!("{:?} is not a valid image digest", image.digest);
+        return Some(refusal(
+            "digest",
+            found,
+            "specify it as sha256: followed by 64 hexadecimal digits",
+        ));
     };
     if keys.is_empty() {
         return None;
     }
-    let advice = "sign it by a key of cluster.upgradeKeys: podium image sign --key FILE IMAGE";
+    let advice = "sign it with a key in cluster.upgradeKeys: podium image sign --key FILE IMAGE";
     let Some(signature) = image.signature.as_deref().filter(|it| !it.is_empty()) else {
         return Some(refusal("signature", "the image is not signed", advice));
     };
@@ -118,7 +123,7 @@ fn is_another(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> 
     is_same.then(|| refusal("version", format!("{image} is already running"), advice))
 }
 
-/// Of what an image says in its head. `bytes`: how long it is, if that is known.
+/// Checks the image's manifest. `bytes` is the image size, if known.
 pub(crate) fn of_image(
     manifest: &Manifest,
     version: Option<&str>,
@@ -129,64 +134,65 @@ pub(crate) fn of_image(
     let version = match version.filter(|version| **version != *own.to_string()) {
         Some(asked) => {
             let found = format!("the image is {own}, and {asked} was asked for");
-            Some(refusal("version", found, "name the image's own version"))
+            Some(refusal("version", found, "specify the image's own version"))
         }
         None => is_another(manifest.id(), machine),
     };
     let host = Platform::host().architecture;
     let architecture = (manifest.architecture != host).then(|| {
-        let found = format!("it is for {}, and the machine is {host}", manifest.architecture);
-        refusal("architecture", found, "take the image for this processor")
+        let found =
+            format!("the image is for {}, but the machine is {host}", manifest.architecture);
+        refusal("architecture", found, "use the image for this CPU architecture")
     });
     let config = (manifest.config < machine.config).then(|| {
         let found = format!(
-            "it reads machine configs of level {}, and this one is of level {}",
+            "the image reads machine configs of level {}, and this one is of level {}",
             manifest.config, machine.config
         );
-        refusal("config", found, "take a later version")
+        refusal("config", found, "use a later version")
     });
     let store = (manifest.store < machine.store).then(|| {
         let found = format!(
-            "it reads the cluster's state at level {}, which is written at level {}",
+            "the image reads the cluster's state at level {}, which is written at level {}",
             manifest.store, machine.store
         );
-        refusal("store", found, "take a later version")
+        refusal("store", found, "use a later version")
     });
     let found = [version, architecture, config, store, drivers(manifest, &machine.drivers)];
     found.into_iter().flatten().chain(bytes.and_then(|bytes| room(bytes, machine))).collect()
 }
 
 fn drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option<OsRefusal> {
-    // The kernel takes both for the same name.
+    // The kernel treats dashes and underscores in module names as equal.
     let plain = |name: &str| name.replace('-', "_");
     let has = |driver: &str| manifest.drivers.iter().any(|it| plain(it) == plain(driver));
     let missing = used.iter().filter(|(driver, _)| !has(driver));
     let missing: Vec<String> =
         missing.map(|(driver, device)| format!("{driver} (for {device})")).collect();
-    let found = format!("it does not have {}", missing.join(", "));
+    let found = format!("the image does not have {}", missing.join(", "));
     (!missing.is_empty()).then(|| {
         refusal(
             "drivers",
             found,
-            "take an image with the drivers of this machine's disks and links",
+            "use an image with drivers for this machine's disks and network interfaces",
         )
     })
 }
 
-/// Whether so many bytes fit, into a slot and into memory.
+/// Checks that an image of this size fits in the boot partition and in memory.
 pub(crate) fn room(bytes: u64, machine: &PreflightInputs) -> Option<OsRefusal> {
     let (where_to, free, advice) = match bytes {
         _ if bytes > machine.slot_bytes => {
-            ("the boot partition", machine.slot_bytes, "take a smaller image")
+            ("the boot partition", machine.slot_bytes, "use a smaller image")
         }
         _ if bytes > machine.memory_bytes => {
-            ("memory", machine.memory_bytes, "let the machine run fewer pods meanwhile")
+            ("memory", machine.memory_bytes, "run fewer pods on the machine during the upgrade")
         }
         _ => return None,
     };
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let (size, free) = (mebibytes(bytes), mebibytes(free));
-    let found = format!("it has {size:.1} MiB, and {where_to} has room for {free:.1} MiB");
+    let found = format!("the image needs {size:.1} MiB, and {where_to} has {free:.1} MiB free");
     Some(refusal("room", found, advice))
 }
 

@@ -1,15 +1,15 @@
-//! A machine says that it goes down before it does.
+//! Reboot announcement for OS upgrades.
 //!
-//! Whoever leads takes a voter down only if all others serve, by what their Machines say. The order that this machine knows may have been
-//! taken back since, and another machine told to go. So it says that it goes down on the version of its Machine that has the order: either
-//! whoever leads has heard of it when it decides next, or the machine stays up.
+//! The leader reboots a voter only if the Machines show all other voters serving. The locally known request may since have been withdrawn,
+//! and another machine asked to reboot. The machine therefore announces its reboot with a write that is conditional on the resourceVersion
+//! holding the request. Either the leader sees it before its next decision, or the machine stays up.
 
 use podium_api::client::Client;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, OsOrder, OsPhase, Step, from_value, object};
 use serde_json::json;
 
-/// Says that the machine of this name goes down for its order. The error says why it has to stay up.
+/// Announces that the machine is rebooting for this request. On error it must stay up.
 pub(super) async fn announce(
     client: &dyn Client,
     name: &str,
@@ -18,9 +18,9 @@ pub(super) async fn announce(
     let key = ObjectKey::new(resources::MACHINES, "", name);
     loop {
         let machine = client.get(&key).await.map_err(|refusal| refusal.message)?;
-        let machine = machine.ok_or("the cluster does not know this machine")?;
+        let machine = machine.ok_or("this machine has no Machine object")?;
         if from_value::<OsOrder>(&machine["spec"]["os"]).ok().as_ref() != Some(order) {
-            return Err("its order is another by now".to_owned());
+            return Err("the upgrade request has changed".to_owned());
         }
         let patch = json!({
             "metadata": {"resourceVersion": object::resource_version(&machine)},
@@ -28,7 +28,7 @@ pub(super) async fn announce(
         });
         let step = Step::Patch { key: key.clone(), subresource: Some("status"), patch };
         match client.call(step).await {
-            // Somebody has written to the Machine meanwhile, maybe another order.
+            // The Machine changed concurrently, possibly with a new request.
             Err(refusal) if refusal.is("Conflict") => {}
             told => return told.map(drop).map_err(|refusal| refusal.message),
         }
@@ -50,7 +50,7 @@ mod tests {
 
     use super::*;
 
-    /// The way of n1 to the API, on which somebody else is faster once.
+    /// An API client for n1 that loses one race with another writer.
     struct RacingClient {
         api: LocalClient,
         other: Mutex<Option<Value>>,
@@ -84,7 +84,7 @@ mod tests {
         }
     }
 
-    /// What comes of it if somebody else writes this first, and what the Machine then says of its version.
+    /// Announces after this concurrent patch. Returns the result and the Machine's OS status.
     async fn announced(other: Value) -> (Result<(), String>, Value) {
         let pipeline = Pipeline::new(
             Arc::new(EphemeralStore::default()),
@@ -108,16 +108,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn machine_goes_down_once_it_has_said_so_whoever_else_writes_to_it() {
+    async fn reboot_announcement_retries_after_unrelated_write() {
         let (told, os) = announced(json!({"metadata": {"labels": {"rack": "a"}}})).await;
         assert_eq!(told, Ok(()));
         assert_eq!((&os["phase"], &os["generation"]), (&json!("Booting"), &json!(7)));
     }
 
     #[tokio::test]
-    async fn machine_stays_up_if_its_order_was_taken_back() {
+    async fn machine_stays_up_if_upgrade_request_was_withdrawn() {
         let (told, os) = announced(json!({"spec": {"os": {"boot": false}}})).await;
-        assert_eq!(told, Err("its order is another by now".to_owned()));
+        assert_eq!(told, Err("the upgrade request has changed".to_owned()));
         assert_eq!(os, Value::Null, "it has said nothing");
     }
 }

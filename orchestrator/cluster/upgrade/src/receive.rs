@@ -1,4 +1,4 @@
-//! An image on its way: in memory, until all of it is there and has passed every check.
+//! OS image receiver. It buffers the image in memory until it is complete and has passed every check.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
@@ -16,29 +16,29 @@ use tokio::time::timeout;
 use super::inspect::{ImageInfo, examine};
 use super::preflight::{self, PreflightInputs, refusal};
 
-/// A sender that says nothing for so long has gone.
+/// Idle timeout for the sender.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Pieces of the network's size would each be a trip to another thread.
+/// Write buffer size, which avoids one thread handoff per network chunk.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// The file as it comes.
+/// The incoming image stream.
 pub type Body = BoxStream<'static, io::Result<Bytes>>;
 
-/// What is to come.
+/// The expected image.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExpectedImage<'a> {
     pub(crate) image: &'a OsImage,
-    /// The version, if one was asked for.
+    /// The requested version, if any.
     pub(crate) version: Option<&'a str>,
-    /// How long it is, if that is known.
+    /// The size, if known.
     pub(crate) bytes: Option<u64>,
 }
 
-/// Why there is no image. The boot partition is as it was.
+/// The reason why an image was not accepted. The boot partition is unchanged.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReceiveError {
     Refused(Vec<OsRefusal>),
-    /// It did not come; another try may help.
+    /// The transfer failed and may succeed on retry.
     Broken(String),
 }
 
@@ -49,10 +49,10 @@ impl From<OsRefusal> for ReceiveError {
 }
 
 fn broken(error: impl std::fmt::Display) -> ReceiveError {
-    ReceiveError::Broken(format!("the image did not come: {error}"))
+    ReceiveError::Broken(format!("cannot receive the image: {error}"))
 }
 
-/// Takes an image into a file without a name in `folder`, which is in memory.
+/// Receives an image into an unlinked file in `folder`, an in-memory directory.
 pub(crate) async fn receive(
     expected: ExpectedImage<'_>,
     mut body: Body,
@@ -67,7 +67,7 @@ pub(crate) async fn receive(
     }
     let ExpectedImage { image, version, bytes } = expected;
     let manifest = Manifest::read(&head).map_err(|error| {
-        refusal("image", error.to_string(), "take the file podium-<version>.efi of a release")
+        refusal("image", error.to_string(), "use the file podium-<version>.efi of a release")
     })?;
     let refusals = preflight::of_image(&manifest, version, bytes, machine);
     if !refusals.is_empty() {
@@ -77,7 +77,12 @@ pub(crate) async fn receive(
     let (ImageInfo { digest, damage, .. }, file) = examined(file).await.map_err(broken)?;
     if digest != image.digest {
         let found = format!("the image is {digest}, and {} was asked for", image.digest);
-        return Err(refusal("digest", found, "get it again, or name its own digest").into());
+        return Err(refusal(
+            "digest",
+            found,
+            "download the image again, or specify its actual digest",
+        )
+        .into());
     }
     match damage {
         Some(damage) => Err(refusal("image", damage, "build or get the image again").into()),
@@ -85,15 +90,15 @@ pub(crate) async fn receive(
     }
 }
 
-/// The next piece; none at the end.
+/// Returns the next chunk, or `None` at the end.
 async fn next(body: &mut Body) -> Result<Option<Bytes>, ReceiveError> {
     match timeout(PATIENCE, body.next()).await {
         Ok(piece) => piece.transpose().map_err(broken),
-        Err(_) => Err(broken(format!("nothing came for {} s", PATIENCE.as_secs()))),
+        Err(_) => Err(broken(format!("no data received for {} s", PATIENCE.as_secs()))),
     }
 }
 
-/// Writes what has come and what comes, as long as there is room.
+/// Writes the header and the remaining stream to a file, within the space limits.
 async fn keep(
     head: Vec<u8>,
     mut body: Body,
@@ -101,8 +106,12 @@ async fn keep(
     folder: &Path,
 ) -> Result<File, ReceiveError> {
     let no_memory = |error: io::Error| {
-        let found = format!("it cannot be kept in memory: {error}");
-        ReceiveError::from(refusal("room", found, "let the machine run fewer pods meanwhile"))
+        let found = format!("cannot buffer the image in memory: {error}");
+        ReceiveError::from(refusal(
+            "room",
+            found,
+            "run fewer pods on the machine during the upgrade",
+        ))
     };
     let file = without_name(folder).map_err(no_memory)?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, tokio::fs::File::from_std(file));
@@ -122,7 +131,7 @@ async fn keep(
     Ok(file.into_inner().into_std().await)
 }
 
-/// A program that ends takes it along.
+/// Creates an unlinked file, which is freed when the process exits.
 fn without_name(folder: &Path) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     let path = folder.join("image");

@@ -1,12 +1,12 @@
-//! Which drivers the machine cannot do without: those of its disks and of the links that carry something, and of everything that
-//! these are plugged into.
+//! Detection of required kernel drivers from sysfs: those of fixed disks, of network interfaces with a carrier, and of their parent
+//! devices.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// The kernel's modules by which the disks and links are driven, whether they were loaded or are built in, and one device that needs
-/// each. What can be taken out is left out. `sys`: where the kernel shows its devices.
+/// Returns the loaded or built-in modules that drive disks and interfaces, each with one device that needs it. Skips removable devices.
+/// `sys` is the sysfs root.
 pub(crate) fn in_use(sys: &Path) -> BTreeMap<String, String> {
     let mut drivers = BTreeMap::new();
     for (class, needed) in
@@ -17,7 +17,7 @@ pub(crate) fn in_use(sys: &Path) -> BTreeMap<String, String> {
             if !needed(&folder) {
                 continue;
             }
-            // Without one it is the kernel's own: a partition, a loop, a bridge.
+            // Virtual devices such as partitions, loop devices and bridges have no device link.
             let Ok(place) = fs::canonicalize(folder.join("device")) else { continue };
             for driver in place.ancestors().filter_map(module_of) {
                 drivers.entry(driver).or_insert_with(|| device.clone());
@@ -36,11 +36,11 @@ fn is_fixed(disk: &Path) -> bool {
 }
 
 fn carries(link: &Path) -> bool {
-    // Of a link that is down it cannot be read.
+    // Reading fails for an interface that is down.
     reads(&link.join("carrier"), "1")
 }
 
-/// Drivers that are no module of their own have none, and every kernel has them.
+/// Returns `None` for a driver without a module, which every kernel includes.
 fn module_of(device: &Path) -> Option<String> {
     let module = fs::canonicalize(device.join("driver").join("module")).ok()?;
     Some(module.file_name()?.to_string_lossy().into_owned())
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drivers_are_found_up_to_the_root_for_what_is_in_use() {
+    fn drivers_of_used_devices_and_their_parents_are_found() {
         let folder = tempfile::tempdir().expect("a folder");
         let sys = folder.path();
         let make = |path: &str| {
@@ -61,7 +61,7 @@ mod tests {
             fs::create_dir_all(&path).expect("made");
             path
         };
-        // A driver, of a module or not, and the device that it drives.
+        // Binds a driver, with or without a module, to a device.
         let drive = |device: &str, driver: &str, module: Option<&str>| {
             let (device, driver) = (make(device), make(&format!("bus/drivers/{driver}")));
             symlink(&driver, device.join("driver")).expect("linked");

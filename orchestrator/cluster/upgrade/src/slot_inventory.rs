@@ -1,4 +1,4 @@
-//! What is in the machine's slots, as others see it: by digests.
+//! Inventory of the machine's A/B boot slots, by image digest.
 
 use std::collections::BTreeMap;
 
@@ -9,29 +9,29 @@ use podium_types::OsSlot;
 
 use super::inspect::{ImageInfo, examine};
 
-/// See the module.
+/// The contents of the boot slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotInventory {
-    /// What runs.
+    /// The running slot.
     pub running: OsSlot,
-    /// Why that is nothing to fall back to, if it is not.
+    /// The reason why the running slot is not a valid rollback target, if any.
     pub unfit: Option<String>,
-    /// What is in the other slot…
+    /// The inactive slot.
     pub other: Option<OsSlot>,
-    /// …and why it does not run although it was to, if it was.
+    /// The reason why booting the inactive slot failed, if it did.
     pub failed: Option<String>,
     /// The images in the slots, by digest.
     pub(crate) images: BTreeMap<String, OsImageId>,
-    /// The largest image that can be put beside them.
+    /// Size of the largest image that can be staged.
     pub(crate) free_bytes: u64,
-    /// The feature level of the store that all of them read; none while no slot is known.
+    /// The store feature level that all slots support. `None` until a slot is known.
     pub store_level: Option<u32>,
 }
 
-/// What the files are that have been read: of their versions and lengths. Who writes one forgets what was there before.
+/// Cached inspection results by image and size. Writing a slot must invalidate its entry.
 pub(crate) type DigestCache = BTreeMap<(OsImageId, u32), ImageInfo>;
 
-/// Looks at the slots. Blocks while it reads what is not known.
+/// Inspects the slots. Blocks while it reads uncached images.
 pub(crate) fn look(
     status: &SlotsStatus,
     running: OsImageId,
@@ -61,7 +61,7 @@ pub(crate) fn look(
             shelf.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
             shelf.running.digest = digest;
         } else {
-            // There is one, or after a power cut two, of which the later is the newer.
+            // A power loss can leave two inactive slots. The later one is newer.
             let (version, blessed) = (slot.image.version.to_string(), slot.tries.is_none());
             shelf.other = Some(OsSlot { version, digest, blessed });
             let told = status.other.as_ref().filter(|other| other.version == slot.image.version);
@@ -77,6 +77,6 @@ fn read(partition: &Partition, slot: &Slot) -> ImageInfo {
     examined.unwrap_or_else(|error| ImageInfo {
         digest: String::new(),
         store_level: 0,
-        damage: Some(format!("it cannot be read: {error:#}")),
+        damage: Some(format!("cannot read the image: {error:#}")),
     })
 }

@@ -1,12 +1,12 @@
-//! A pod that ends waits here until no node sends it new connections. What that takes is decided in
-//! [`podium_controllers::endpoint_draining`]; how far tables are travels on the sessions of beats ([`crate::heartbeat`]).
+//! Endpoint draining: a terminating pod waits until no node sends it new connections. [`podium_controllers::endpoint_draining`] has the
+//! logic, and service table progress travels on heartbeat sessions ([`crate::heartbeat`]).
 //!
 //! ```text
-//!  services, gateway ───────► Progress ── at once, but seldom enough ──► Progress of each voter
-//!  agent ◄──── withdrawn ──── Progress ◄── everywhere, while a pod waits ────────┘
+//!  services, gateway ───────► local progress ── rate-limited ────────────────► each voter
+//!  agent ◄──── drained ────── local progress ◄── cluster-wide, while a pod waits ───┘
 //! ```
 //!
-//! All voters hear all nodes, and all of them answer: while one is lost, another's word is as good.
+//! Every voter tracks all nodes and responds, so losing one voter does not block draining.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,33 +25,33 @@ use tokio::time::{Instant, sleep_until};
 use crate::informer::{Id, Informer, InformerEvent, with_gone};
 use crate::machine_directory::MachineDirectory;
 
-/// For each machine of the cluster, a node pauses this long before it tells a voter more: 3,000 nodes together tell it 33,000 times
-/// a second at most, and three do not wait at all. More tell it only with their beats.
+/// Minimum interval between progress reports, per machine in the cluster. 3,000 nodes send a voter at most 33,000 reports a second, and
+/// three nodes barely wait. Larger clusters report only with heartbeats.
 const PAUSE_EACH: Duration = Duration::from_micros(30);
 
-/// What a node tells of itself. The order of fields is the format.
+/// A node's progress report. The order of fields is part of the format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStatus {
-    /// Its service table holds what the store does at this revision.
+    /// The store revision programmed into the node's service table.
     pub programmed: u64,
-    /// How many of its pods wait to hear how far all tables are.
+    /// Number of the node's pods that are waiting for cluster-wide progress.
     pub waiting: u32,
 }
 
-/// How far service tables are: this node's own, and all of them.
+/// Local and cluster-wide service table progress.
 pub struct DrainProgress {
     name: String,
     machines: watch::Receiver<MachineDirectory>,
     own: watch::Sender<DrainStatus>,
-    /// How far the service table is, and how far the gateway; the node is as far as both are.
+    /// Revisions of the service table and the gateway. The node's progress is the lower one.
     parts: watch::Sender<[u64; 2]>,
-    /// As nodes tell a voter; on others they tell nothing, and nothing follows from it.
+    /// Per-node progress. Only voters receive reports.
     tables: Mutex<ProxyRevisions>,
     everywhere: watch::Sender<u64>,
 }
 
 impl DrainProgress {
-    /// Of the node of this name, among these machines.
+    /// Creates the tracker for the named node.
     pub fn new(name: &str, machines: watch::Receiver<MachineDirectory>) -> Arc<Self> {
         Arc::new(Self {
             name: name.to_owned(),
@@ -63,12 +63,12 @@ impl DrainProgress {
         })
     }
 
-    /// This node's service table holds what the store does at this revision.
+    /// Records the revision programmed into this node's service table.
     pub fn programmed(&self, revision: u64) {
         self.advance(|[services, _]| *services = revision);
     }
 
-    /// This node's gateway has the endpoints of this revision; one without routes has those of all.
+    /// Records the revision of the gateway's endpoints. A gateway without routes is always current.
     pub fn routed(&self, revision: u64) {
         self.advance(|[_, gateway]| *gateway = revision);
     }
@@ -86,21 +86,21 @@ impl DrainProgress {
 
     /// Returns when the service table has been programmed once.
     pub async fn first_programmed(&self) {
-        // The sender is in what is borrowed.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.parts.subscribe().wait_for(|[services, _]| *services > 0).await;
     }
 
-    /// How far this node's service table is.
+    /// Returns the revision of this node's service table.
     pub fn own(&self) -> u64 {
         self.parts.borrow()[0]
     }
 
-    /// A node has told how far its table is.
+    /// Records a node's reported revision.
     pub fn told(&self, node: &str, revision: u64) {
         self.change(|tables| tables.told(node, revision));
     }
 
-    /// A voter has told how far all tables are.
+    /// Records the cluster-wide revision reported by a voter.
     pub fn heard(&self, everywhere: u64) {
         self.everywhere.send_if_modified(|known| {
             let is_news = *known < everywhere;
@@ -109,7 +109,7 @@ impl DrainProgress {
         });
     }
 
-    /// How far all tables are, as it becomes known here.
+    /// Subscribes to the revision that all nodes have programmed.
     pub fn everywhere(&self) -> watch::Receiver<u64> {
         self.everywhere.subscribe()
     }
@@ -122,7 +122,7 @@ impl DrainProgress {
         crate::heartbeat::beats_apart(self.machines.borrow().len())
     }
 
-    /// What one voter is to be told.
+    /// Returns the stream of progress reports for one voter.
     pub fn news(&self) -> DrainReporter<'_> {
         let mut own = self.own.subscribe();
         own.mark_changed();
@@ -139,7 +139,7 @@ impl DrainProgress {
         self.heard(everywhere);
     }
 
-    /// Follows which nodes there are, on a voter; never returns.
+    /// Tracks the set of Nodes on a voter. Never returns.
     pub async fn follow(self: Arc<Self>, store: Arc<dyn StoreHandle>) -> ! {
         let mut nodes = Informer::new(store, ObjectKey::prefix(&resources::NODES, None));
         let mut known: BTreeSet<Id> = BTreeSet::new();
@@ -159,7 +159,7 @@ impl DrainProgress {
     }
 }
 
-/// A voter's place in what this node tells.
+/// One voter's subscription to this node's progress.
 pub struct DrainReporter<'a> {
     progress: &'a DrainProgress,
     own: watch::Receiver<DrainStatus>,
@@ -167,24 +167,24 @@ pub struct DrainReporter<'a> {
 }
 
 impl DrainReporter<'_> {
-    /// Waits until there is something new, and for its turn. Safe to cancel: nothing is lost.
+    /// Waits for new progress, subject to the rate limit. Cancellation-safe.
     pub async fn next(&mut self) -> DrainStatus {
         sleep_until(self.next).await;
-        // The sender is in what is borrowed.
+        // Cannot fail, because the sender is borrowed.
         let _ = self.own.changed().await;
         self.next =
             Instant::now().saturating_add(PAUSE_EACH.saturating_mul(self.progress.machines()));
         *self.own.borrow_and_update()
     }
 
-    /// What is new, if anything is.
+    /// Returns unreported progress, if any.
     pub fn now(&mut self) -> Option<DrainStatus> {
         let own = self.own.borrow_and_update();
         own.has_changed().then(|| *own)
     }
 }
 
-/// A pod that waits. Voters tell how far all tables are only to nodes that have one.
+/// Registers a draining pod. Voters send cluster-wide progress only to nodes that have one.
 struct DrainWaiter<'a>(&'a DrainProgress);
 
 impl<'a> DrainWaiter<'a> {
@@ -206,7 +206,7 @@ impl Drop for DrainWaiter<'_> {
     }
 }
 
-/// Returns when no living node sends new connections of a Service to the pod; at once if no Service has it.
+/// Resolves when no healthy node sends new Service connections to the pod, or immediately if no Service includes it.
 pub async fn withdrawn(
     store: Arc<dyn StoreHandle>,
     progress: &DrainProgress,
@@ -217,7 +217,7 @@ pub async fn withdrawn(
     let prefix = |resource| ObjectKey::prefix(&resource, Some(&pod.namespace));
     let mut slices = Informer::new(Arc::clone(&store), prefix(resources::ENDPOINT_SLICES));
     let mut offers = PodEndpoints::new(&object);
-    // Told early, so that the answer comes as soon as there is one.
+    // Register early, so that progress arrives as soon as it is known.
     let mut waiting = None;
     loop {
         match slices.next().await {
@@ -230,7 +230,7 @@ pub async fn withdrawn(
             InformerEvent::Changes(events) => {
                 for event in events {
                     let value = event.record.as_ref().map(|record| &*record.value);
-                    // A mirror's event is of the revision that its node was told, which other nodes may never be.
+                    // A watch cache event has a node-specific revision that other nodes may never see, so prefer the record's.
                     let revision =
                         event.record.as_ref().map_or(event.revision, |it| it.mod_revision);
                     offers.observe(&event.key, revision.0, value);
@@ -245,7 +245,7 @@ pub async fn withdrawn(
             }
             EndpointState::Withdrawn(revision) => {
                 waiting.get_or_insert_with(|| DrainWaiter::new(progress));
-                // The sender is in what is borrowed.
+                // Cannot fail, because the sender is borrowed.
                 let _ = progress.everywhere().wait_for(|all| *all >= revision).await;
                 return;
             }
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_no_further_than_its_gateway_and_never_goes_back() {
+    fn progress_is_bounded_by_gateway_and_monotonic() {
         let progress = DrainProgress::new("n1", watch::channel(MachineDirectory::default()).1);
         let told = || progress.own.borrow().programmed;
         progress.programmed(5);

@@ -1,20 +1,20 @@
-//! Heartbeats: this node tells every voter that it lives and whom it hears, and hears the others.
+//! Node heartbeats (the counterpart of the kubelet's node Lease). Each node reports its liveness and its recent peers to every voter.
 //!
 //! ```text
-//!  Board.beat every Timings::beat ──► one session to each voter (podium-beat/1) ──► Board.heard ──► answer
-//!    ▲                                                                                  │
-//!    └────────────── whom the beat says we hear ◄── beats that came, answers to ours ───┤
-//!                                                                 while it leads: lead ◄┘
+//!  heartbeat every interval ──► one session per voter (podium-beat/1) ──► recorded ──► acknowledgement
+//!    ▲                                                                       │
+//!    └──── recent peers ◄── received heartbeats and acknowledgements ────────┤
+//!                                      on the leader: health controller ◄────┘
 //! ```
 //!
-//! The same sessions carry how far nodes' service tables are, both ways: see [`crate::endpoint_draining`].
+//! The same sessions carry service table progress in both directions: see [`crate::endpoint_draining`].
 //!
-//! Beats enter no log and no disk. What they mean is decided in [`podium_controllers::node_health`], by the leader only. A session on
-//! which nothing came back for a whole silence is given up: behind a partition TCP would wait ever longer before it tried
-//! again, and the node would be missed long after the partition is over.
+//! Heartbeats are never written to the log or to disk. Only the leader evaluates them, in [`podium_controllers::node_health`]. A session
+//! with no response for the heartbeat timeout is closed, because TCP backoff would otherwise keep the node unreachable long after a
+//! partition heals.
 //!
-//! A node that no voter answers is cut off. It keeps its pods running, because they may still serve those who reach them, and
-//! says so on its console; the others take them out of their Services and start replacements.
+//! A node that reaches no voter is partitioned. It keeps its pods running, since they may still serve some clients, and reports this on its
+//! console. The rest of the cluster removes those pods from their Services and starts replacements.
 
 mod inbox;
 
@@ -40,59 +40,59 @@ use crate::mux::SessionKind;
 use crate::transport::{Session, VoterTransport};
 use inbox::Inbox;
 
-/// A worker's beat names the voters that it hears; one that has been a voter's may name more for a while.
+/// Maximum size of a worker's heartbeat, which lists voters. A former voter may list more nodes for a while.
 const FRAME_BYTES: usize = 256 * 1024;
-/// A voter's names every node: tens of thousands, with the longest names.
+/// Maximum size of a voter's heartbeat, which lists every node: tens of thousands with the longest names.
 const VOTER_FRAME_BYTES: usize = 4 * 1024 * 1024;
-/// So many workers beat to a voter within a [`Timings::beat`]; more leave beats out: 10,000 a second cost it a part of a core.
+/// Number of workers that send a heartbeat every [`Timings::beat`]. Larger clusters skip some, because 10,000 a second cost a voter part of
+/// a core.
 const BEATING_MAX: usize = 3000;
-/// But of three they send one. Then a hiccup of 2 s is still no silence, nor one for which a node gives its addresses up.
+/// At least every third heartbeat is sent, so that a 2 s stall neither times out nor makes a node release its addresses.
 const BEATS_APART_MAX: u32 = 3;
 
-/// Of how many beats a worker sends one, in a cluster of so many machines. Where that is more than one, how far its service table is
-/// goes with them, and not by itself.
+/// Returns n such that a worker sends every nth heartbeat at this cluster size. Above 1, service table progress is sent only with
+/// heartbeats.
 #[must_use]
 pub fn beats_apart(machines: usize) -> u32 {
     u32::try_from(machines.div_ceil(BEATING_MAX)).unwrap_or(u32::MAX).clamp(1, BEATS_APART_MAX)
 }
 
-/// A beat on its way; who it is from, the session says. The order of variants and fields is the format.
+/// A message from a node, which the session identifies. The order of variants and fields is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatMessage {
-    /// That the node lives.
+    /// A heartbeat.
     V1 {
-        /// Whether it can run pods.
+        /// Whether the node can run pods.
         ready: bool,
-        /// The age in milliseconds of what it heard last of each node.
+        /// Milliseconds since the last contact with each peer.
         hears: Vec<(String, u64)>,
     },
-    /// How far the node's service table is. Not answered.
+    /// The node's service table progress. Not acknowledged.
     Services(DrainStatus),
 }
 
-/// From a voter. The order of variants is the format.
+/// A message from a voter. The order of variants is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatAck {
-    /// The answer to a beat: it was heard.
+    /// A heartbeat acknowledgement.
     V1,
-    /// Told to a node whose pods wait for it.
+    /// Cluster-wide service table progress, sent to nodes with draining pods.
     Services {
-        /// The service tables of all living nodes hold what the store does at this revision.
+        /// The revision that all healthy nodes have programmed.
         everywhere: u64,
     },
 }
 
-/// Opens a session for beats with the voter of this name; the error says why there is none.
+/// Opens heartbeat sessions to voters by name.
 pub trait HeartbeatDialer: Send + Sync + 'static {
-    /// See the trait.
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>>;
 }
 
-/// Voters, by the keys of their Machine objects.
+/// Connects to voters using the keys in their Machine objects.
 pub struct KnownVoters {
-    /// To each of them.
+    /// Transport to the voters.
     pub way: Arc<dyn VoterTransport>,
-    /// Their keys.
+    /// Provides the voters' keys.
     pub directory: watch::Receiver<MachineDirectory>,
 }
 
@@ -100,25 +100,25 @@ impl HeartbeatDialer for KnownVoters {
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async move {
             let key = self.directory.borrow().get(&voter).map(|entry| entry.key.clone());
-            let key = key.ok_or("it is no machine of this cluster")?;
+            let key = key.ok_or("the voter is not a known machine of this cluster")?;
             self.way.open(&key, SessionKind::Beats).await
         })
     }
 }
 
-/// What this node has heard of others.
+/// Tracks this node's last contact with each peer.
 pub struct HeartbeatTable {
     name: String,
     timings: Timings,
     clock: Arc<dyn Clock>,
     hearing: Mutex<PeerTracker>,
-    /// There is none while this member does not lead.
+    /// Exists only while this member is the leader.
     inbox: Mutex<Weak<Inbox>>,
     progress: Arc<DrainProgress>,
 }
 
 impl HeartbeatTable {
-    /// Of the node of this name.
+    /// Creates the tracker for the named node.
     pub fn new(
         name: &str,
         timings: Timings,
@@ -135,19 +135,18 @@ impl HeartbeatTable {
         &self.name
     }
 
-    /// How beats are timed.
     pub fn timings(&self) -> Timings {
         self.timings
     }
 
-    /// The beats that come from now on, for the leader: of a node's that it is too slow for, the last. Who has asked before gets no more.
+    /// Streams future heartbeats to the leader, keeping only each node's latest if it lags. Replaces any earlier subscriber.
     pub fn told(&self) -> BoxStream<'static, Heartbeat> {
         let inbox = Arc::new(Inbox::default());
         *self.inbox() = Arc::downgrade(&inbox);
         inbox.empty(Arc::clone(&self.progress))
     }
 
-    /// For how long a node has not been heard; for ever, if it never was.
+    /// Returns the time since the last contact with a node, or the maximum duration if there was none.
     pub fn silence_of(&self, node: &str) -> Duration {
         if node == self.name {
             return Duration::ZERO;
@@ -203,8 +202,8 @@ impl HeartbeatSource for HeartbeatTable {
     }
 }
 
-/// Hears the node of this name, whose key has been checked, until its session ends. All nodes beat to voters, so only a
-/// voter hears others than voters; what another says of them is passed over, so that it can keep nobody alive.
+/// Receives an authenticated node's heartbeats until the session ends. Only voters hear from all nodes, so a non-voter's reports about
+/// peers are ignored and cannot keep another node alive.
 pub async fn serve<S: Session>(
     session: S,
     node: &str,
@@ -214,7 +213,7 @@ pub async fn serve<S: Session>(
     let patience = board.timings.alone;
     let limit = if votes { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
-    // Who does not take answers is not heard either.
+    // Backpressure: stop reading from a node that does not read acknowledgements.
     let (heard, mut unanswered) = mpsc::channel(1);
     let (waits, mut waiting) = watch::channel(false);
     let hear = async {
@@ -256,29 +255,29 @@ pub async fn serve<S: Session>(
     }
 }
 
-/// Waits until somebody waits, and there is something new. Safe to cancel. Both senders outlive the session.
+/// Waits until the node has a draining pod and there is new progress. Cancellation-safe. Both senders outlive the session.
 async fn news(waiting: &mut watch::Receiver<bool>, everywhere: &mut watch::Receiver<u64>) -> u64 {
     let _ = waiting.wait_for(|waits| *waits).await;
     let _ = everywhere.changed().await;
     *everywhere.borrow_and_update()
 }
 
-/// What beating needs.
+/// The heartbeat sender.
 pub struct HeartbeatSender {
-    /// What is heard.
+    /// Tracks contact with peers.
     pub board: Arc<HeartbeatTable>,
     /// The names of the voters, this node's too if it is one.
     pub voters: watch::Receiver<BTreeSet<String>>,
-    /// The way to them.
+    /// Connects to the voters.
     pub reach: Arc<dyn HeartbeatDialer>,
     /// Whether the node can run pods.
     pub ready: watch::Receiver<bool>,
-    /// Told a line when no voter hears this node, and nothing when one does.
+    /// Holds a console message while no voter responds, and `None` otherwise.
     pub cut_off: watch::Sender<Option<String>>,
 }
 
 impl HeartbeatSender {
-    /// Beats; never returns.
+    /// Sends heartbeats forever.
     pub async fn run(mut self) -> ! {
         let timings = self.board.timings();
         let (say, _) = watch::channel(None::<Heartbeat>);
@@ -306,7 +305,7 @@ impl HeartbeatSender {
                 });
             }
             while tasks.try_join_next().is_some() {}
-            // It is made all the same: a board that is not asked in time takes its node for stalled.
+            // Build the heartbeat even if it is skipped, or the tracker would consider this node stalled.
             let beat = self.board.beat(*self.ready.borrow());
             left_out = left_out.saturating_add(1);
             if left_out >= self.board.progress.beats_apart() || voters.contains(self.board.name()) {
@@ -320,7 +319,7 @@ impl HeartbeatSender {
         }
     }
 
-    /// A voter that hears no other is without quorum, and says that; this is about the others.
+    /// Reports whether this worker is partitioned from all voters. An isolated voter reports lost quorum instead.
     fn judge_myself(&self, voters: &BTreeSet<String>) {
         let cut_off = (!self.board.hears_any(voters)).then(|| {
             let names: Vec<&str> = voters.iter().map(String::as_str).collect();
@@ -334,7 +333,7 @@ impl HeartbeatSender {
     }
 }
 
-/// Tells one voter, over one session after the other.
+/// Sends heartbeats to one voter, reconnecting as needed.
 async fn tell(
     board: Arc<HeartbeatTable>,
     reach: Arc<dyn HeartbeatDialer>,
@@ -346,13 +345,12 @@ async fn tell(
             Ok(session) => beat_on(session, &board, &voter, &mut says).await.to_string(),
             Err(reason) => reason,
         };
-        tracing::debug!(voter, reason = ended, "a voter does not hear this node");
+        tracing::debug!(voter, reason = ended, "the heartbeat session to a voter failed");
         sleep(board.timings.beat).await;
     }
 }
 
-/// Sends every beat, whether the last one was answered or not, and how far this node's service table is; returns when nothing
-/// comes back any more.
+/// Sends heartbeats and service table progress without waiting for acknowledgements. Returns when the voter stops responding.
 async fn beat_on(
     session: Box<dyn Session>,
     board: &HeartbeatTable,

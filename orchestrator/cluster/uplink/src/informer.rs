@@ -1,4 +1,4 @@
-//! A part of the store, followed without gaps: everything there is, then every change.
+//! List and watch of a store prefix without gaps (the counterpart of client-go's reflector).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,23 +9,23 @@ use podium_store::{Record, Revision, StoreHandle, View, Watch, WatchEvent};
 use podium_types::ObjectKey;
 use serde::de::DeserializeOwned;
 
-/// More than this is handed over in several batches, so that a flood does not delay the first of it.
+/// Maximum events per batch, so that a burst does not delay its first events.
 const BATCH_MAX: usize = 512;
-/// A watch ends early only when the store stops, or when this node lagged by the whole history; neither mends faster.
+/// Delay before relisting. A watch fails only if the store stops or the watcher lags by the whole history, and neither recovers sooner.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A namespace and a name.
 pub type Id = (String, String);
 
-/// What a follower learns.
+/// A list or watch result.
 pub enum InformerEvent {
-    /// Everything there is under the prefix. Comes first, and again after a gap.
+    /// A full list of the prefix. Sent first, and again after a gap.
     All(Vec<Arc<Record>>),
     /// Changes, in order.
     Changes(Vec<Arc<WatchEvent>>),
 }
 
-/// Follows one prefix of the store, as far as this member has applied it.
+/// Lists and watches one prefix of the locally applied state.
 pub struct Informer {
     store: Arc<dyn StoreHandle>,
     prefix: String,
@@ -33,17 +33,17 @@ pub struct Informer {
 }
 
 impl Informer {
-    /// Starts with everything there is.
+    /// Creates a watcher whose first result is a full list.
     pub fn new(store: Arc<dyn StoreHandle>, prefix: String) -> Self {
         Self { store, prefix, watch: None }
     }
 
-    /// Everything up to this revision has been handed over.
+    /// Returns the revision up to which all events have been delivered.
     pub fn progress(&self) -> Revision {
         self.watch.as_ref().map_or(Revision(0), Watch::progress)
     }
 
-    /// Waits for news. Safe to cancel: nothing is lost.
+    /// Waits for the next list or batch of events. Cancellation-safe.
     pub async fn next(&mut self) -> InformerEvent {
         loop {
             let Some(watch) = &mut self.watch else {
@@ -66,14 +66,14 @@ impl Informer {
                     while events.len() < BATCH_MAX {
                         match watch.next().now_or_never() {
                             Some(Ok(event)) => events.push(event),
-                            // An error comes again at the next call.
+                            // The next call returns the error again.
                             Some(Err(_)) | None => break,
                         }
                     }
                     return InformerEvent::Changes(events);
                 }
                 Err(error) => {
-                    tracing::info!(prefix = %self.prefix, %error, "starting over");
+                    tracing::info!(prefix = %self.prefix, %error, "the watch failed; relisting");
                     self.watch = None;
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -82,8 +82,8 @@ impl Informer {
     }
 }
 
-/// The state, as soon as there is one. A worker's mirror is empty until a voter has spoken, and that is not a cluster without pods
-/// and Services: who believed it would end what runs.
+/// Waits for the initial cache sync and returns the state. A worker's cache is empty until a voter has sent a list. Treating that as a
+/// cluster without pods and Services would terminate running workloads.
 pub async fn first_known(store: &dyn StoreHandle) -> View {
     loop {
         let view = store.local();
@@ -104,7 +104,7 @@ fn all(view: &View, prefix: &str) -> Vec<Arc<Record>> {
     view.range(prefix).cloned().collect()
 }
 
-/// Keeps what `read` makes of each object that there is.
+/// Applies an update to a map, converting each object with `read`.
 pub fn take<T: DeserializeOwned, U>(
     known: &mut BTreeMap<Id, U>,
     news: &InformerEvent,
@@ -118,7 +118,7 @@ pub fn take<T: DeserializeOwned, U>(
     }
 }
 
-/// The [`objects`] in the news, and before them as gone those that are known but not in a new list of everything.
+/// Returns the update's [`objects`], preceded by deletions for known objects that a relist no longer contains.
 pub fn with_gone<'a, T: DeserializeOwned>(
     news: &InformerEvent,
     known: impl Iterator<Item = &'a Id>,
@@ -136,13 +136,13 @@ fn id_of(key: &str) -> Option<Id> {
     ObjectKey::parse(key).map(|key| (key.namespace, key.name))
 }
 
-/// The objects in the news; `None` for those that are gone, or that do not fit their kind.
+/// Decodes the update's objects. Yields `None` for deleted or undecodable ones.
 pub fn objects<T: DeserializeOwned>(news: &InformerEvent) -> Vec<(Id, Option<T>)> {
     let decode = |key: &str, value: Option<&[u8]>| {
         let object = value.and_then(|value| match serde_json::from_slice(value) {
             Ok(object) => Some(object),
             Err(error) => {
-                tracing::error!(key, %error, "an object does not fit its kind");
+                tracing::error!(key, %error, "cannot decode a stored object");
                 None
             }
         });
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_mirror_that_nobody_has_spoken_to_is_no_empty_cluster() {
+    async fn unsynced_cache_is_not_treated_as_empty_cluster() {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut follower = Informer::new(Arc::new(mirror.clone()), "/pods/".to_owned());
         let mut first = std::pin::pin!(follower.next());

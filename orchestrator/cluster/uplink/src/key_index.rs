@@ -1,7 +1,7 @@
-//! Whose key is whose, for those who let sessions in.
+//! Index from identity key to machine name, for session authentication and revocation.
 //!
-//! A voter has tens of thousands of sessions, and each has to end when its machine is no longer of the cluster. So they are woken
-//! only when some key has lost its name, never by a machine that comes or changes.
+//! A voter has tens of thousands of sessions, and each must end when its machine leaves the cluster. They are woken only when a key is
+//! revoked, not when a machine joins or changes.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use tokio::sync::watch;
 
 use crate::machine_directory::MachineDirectory;
 
-/// See the module. Cheap to clone.
+/// Machine names by key. Cheap to clone.
 #[derive(Clone)]
 pub struct KeyIndex(watch::Receiver<BTreeMap<Vec<u8>, String>>);
 
 impl KeyIndex {
-    /// Of the machines in a directory, as long as that is kept.
+    /// Maintains the index for as long as the directory is published.
     #[must_use]
     pub fn follow(mut directory: watch::Receiver<MachineDirectory>) -> Self {
         let (sender, receiver) = watch::channel(by_key(&directory.borrow_and_update()));
@@ -36,13 +36,13 @@ impl KeyIndex {
         self.0.borrow().get(key).cloned()
     }
 
-    /// Returns when some key has lost its name since this clone last asked; false if none ever will. Safe to cancel.
+    /// Resolves when any key has been revoked since this clone last checked. Returns false if the index has closed. Cancellation-safe.
     pub async fn revocation(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }
 }
 
-/// Of two machines with one key, it is the first's.
+/// If two machines share a key, the first wins.
 fn by_key(directory: &MachineDirectory) -> BTreeMap<Vec<u8>, String> {
     let mut names = BTreeMap::new();
     for (name, entry) in directory.iter().filter(|(_, entry)| !entry.key.is_empty()) {
@@ -59,7 +59,7 @@ mod tests {
     use crate::machine_directory::Entry;
 
     #[tokio::test]
-    async fn sessions_are_woken_by_who_goes_and_not_by_who_comes() {
+    async fn sessions_are_woken_by_removal_but_not_by_join() {
         let directory = watch::Sender::new(MachineDirectory::new());
         let mut names = KeyIndex::follow(directory.subscribe());
         let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };

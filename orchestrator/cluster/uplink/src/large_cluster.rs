@@ -1,4 +1,4 @@
-//! Tells the peers when the cluster is a [`LargeCluster`], and where its machines are.
+//! Large-cluster mode switch: passes a [`LargeCluster`] with the machines' addresses to the peer transport when the cluster is large.
 
 use std::sync::Weak;
 
@@ -7,11 +7,11 @@ use tokio::sync::watch;
 
 use crate::machine_directory::MachineDirectory;
 
-/// For `global_queue_interval` of a runtime that serves them. Tasks that do not fit a thread's own queue of 256 go to one that tokio
-/// looks at more seldom, so that among thousands of connections some beats wait many times as long as others. So the two take turns.
+/// The `global_queue_interval` for a runtime that serves many nodes. Tasks that overflow a thread's 256-entry queue go to a global queue
+/// that tokio polls less often, so some heartbeats would wait far longer than others. This value alternates between the queues.
 pub const QUEUES_IN_TURN: u32 = 2;
 
-/// For as long as there are both.
+/// Runs until the peer transport or the directory is dropped.
 pub async fn follow(peers: Weak<Peers>, mut directory: watch::Receiver<MachineDirectory>) {
     while let Some(peers) = peers.upgrade() {
         peers.set_crowd(crowd(&directory.borrow_and_update()));

@@ -1,19 +1,19 @@
-//! What nodes and voters say to each other once they are one cluster, at both ends.
+//! Node-to-voter communication, client and server side (the counterpart of kubelet-to-API-server traffic).
 //!
 //! ```text
-//!  worker                        one connection to each voter                  voter
-//!  Mirror ◄── worker::follow ◄─┐                                ┌── worker::serve ◄── Feeds ◄── store
-//!  worker::Remote ── calls ────┼──────────── trunk ─────────────┼─► worker::serve ──► pipeline
-//!  heartbeat::Heart ── beats ──┘                                └─► heartbeat::Board ──► the leader
+//!  worker                          one connection per voter                voter
+//!  watch cache ◄── changes ────┐                                ┌── watch streams ◄── store
+//!  API client ──── calls ──────┼────────── multiplexed ─────────┼─► API pipeline
+//!  heartbeat sender ───────────┘                                └─► heartbeat tracker ──► the leader
 //!
-//!  Machines ──► directory ──► names: whose key is whose; crowd: whom to greet and where the others are
+//!  Machines ──► directory ──► key-to-name index; peer addresses for large-cluster mode
 //! ```
 //!
-//! The node program runs both ends; `podium-scale` runs the voter's under thousands of hollow nodes.
+//! The node binary runs both sides. `podium-scale` runs the voter's side against thousands of hollow nodes.
 //!
-//! Invariant: on a voter nothing that one node says or is told takes a step for each of the others.
+//! Invariant: a voter's cost for one node's message does not grow with the number of nodes.
 //!
-//! Deliberately elsewhere: keys and TLS (`podium_peer`), what a worker is told (`podium_api::node_watch`), what beats mean
+//! Other crates handle keys and TLS (`podium_peer`), the objects sent to a worker (`podium_api::node_watch`) and heartbeat evaluation
 //! (`podium_controllers::node_health`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]

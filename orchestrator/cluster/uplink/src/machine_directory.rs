@@ -1,5 +1,4 @@
-//! The cluster's machines, as the store knows them: keys and addresses. Who votes is not in the store's objects, see
-//! [`crate::voters`].
+//! Machine directory: keys and addresses from the Machine objects. Voter status comes from [`crate::voters`], not from those objects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,26 +16,27 @@ use tokio::sync::watch;
 use crate::informer::{Informer, InformerEvent};
 use crate::voters::{Keys, Voters};
 
-/// For each machine, the directory stays as it is for this long after it has changed. Many look at all of it then: where 10,000 join,
-/// twice a second.
+/// Minimum interval between directory updates, per machine, because many consumers rescan it on each change. With 10,000 machines this
+/// allows two updates a second.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
 
-/// With the longest names and two addresses each they are 48 of the 64 KiB that a message of a TLS handshake may have.
+/// Maximum number of machines in the serving certificate. With the longest names and two addresses each, they take 48 KiB of the 64 KiB TLS
+/// handshake message limit.
 const NAMED_MAX: usize = 512;
 
-/// What is known of one machine.
+/// One machine's directory entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// Its public identity key (SubjectPublicKeyInfo, DER).
+    /// Public identity key (SubjectPublicKeyInfo, DER).
     pub key: Vec<u8>,
-    /// Its addresses, the preferred one first.
+    /// Addresses, the preferred one first.
     pub addresses: Vec<IpAddr>,
-    /// Whether it votes, and so serves the API itself.
+    /// Whether the machine is a voter and so serves the API.
     pub voter: bool,
 }
 
 impl Entry {
-    /// Where a machine with these addresses calls it: at its first of a family that both have.
+    /// Returns the entry's first address in a family that the caller also has.
     pub fn address_for(&self, own: &[IpAddr]) -> Option<IpAddr> {
         let is_shared = |it: &IpAddr| own.iter().any(|own| own.is_ipv4() == it.is_ipv4());
         self.addresses.iter().copied().find(is_shared)
@@ -46,7 +46,7 @@ impl Entry {
 /// All machines, by name.
 pub type MachineDirectory = BTreeMap<String, Entry>;
 
-/// Follows the Machine objects, and who votes; the receiver has what there is now, and then every change.
+/// Watches Machines and the voter set, and publishes the directory.
 pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<MachineDirectory> {
     let (sender, receiver) = watch::channel(MachineDirectory::new());
     let mut keys = voters.subscribe();
@@ -77,7 +77,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<M
     receiver
 }
 
-/// Says whether that has changed anything.
+/// Updates the voter flags. Returns whether any changed.
 fn mark(known: &mut MachineDirectory, voters: &Keys) -> bool {
     let mut has_changed = false;
     for entry in known.values_mut() {
@@ -87,7 +87,7 @@ fn mark(known: &mut MachineDirectory, voters: &Keys) -> bool {
     has_changed
 }
 
-/// Likewise; a change costs what its Machine is.
+/// Applies Machine events, decoding only the changed objects. Returns whether the directory changed.
 fn learn(known: &mut MachineDirectory, news: &InformerEvent, voters: &Keys) -> bool {
     let events = match news {
         InformerEvent::Changes(events) => events,
@@ -117,12 +117,12 @@ fn learn_record(known: &mut MachineDirectory, key: &str, value: &[u8]) {
     }
 }
 
-/// Who waits for approval is none, and has chosen its name itself.
+/// Parses a Machine. Skips one that is pending approval, whose name is self-chosen.
 pub fn member(value: &[u8]) -> Option<Machine> {
     serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.waits())
 }
 
-/// Whoever was expelled is nobody: it is known by no key.
+/// Builds a directory entry. An expelled machine gets no key, so it cannot authenticate.
 pub fn entry(machine: &Machine) -> Entry {
     let belongs = machine.spec.voting != Some(VoterEligibility::Expelled);
     let key = machine.spec.identity_key.as_deref().filter(|_| belongs).unwrap_or_default();
@@ -139,7 +139,7 @@ pub fn entry(machine: &Machine) -> Entry {
     }
 }
 
-/// The names of all machines, by their keys, as far as this replica has come.
+/// Returns machine names by key, from this view.
 pub fn names(view: &View) -> BTreeMap<Vec<u8>, String> {
     let mut known = MachineDirectory::new();
     for record in view.range(&ObjectKey::prefix(&resources::MACHINES, None)) {
@@ -148,13 +148,13 @@ pub fn names(view: &View) -> BTreeMap<Vec<u8>, String> {
     known.into_iter().map(|(name, entry)| (entry.key, name)).collect()
 }
 
-/// The machines that the API's certificate names: the voters, and of the others as many as clients take in one.
+/// Returns the machines to list in the API serving certificate: all voters, and as many others as clients accept.
 pub fn named(directory: &MachineDirectory) -> impl Iterator<Item = (&String, &Entry)> {
     let all = directory.iter().enumerate();
     all.filter(|(place, (_, entry))| *place < NAMED_MAX || entry.voter).map(|(_, machine)| machine)
 }
 
-/// Where the API is served: the addresses of all voters, with those that this machine has now.
+/// Returns the API server addresses: those of the other voters, and this machine's current ones.
 pub fn servers(directory: &MachineDirectory, me: &str, own: &[IpAddr]) -> Vec<IpAddr> {
     let others = directory.iter().filter(|(name, entry)| entry.voter && name.as_str() != me);
     let mut all: Vec<IpAddr> = own.to_vec();
@@ -171,7 +171,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_api_is_where_those_are_who_have_voters_keys() {
+    fn api_addresses_come_from_machines_with_voter_keys() {
         let machine = |address: &str, key: &[u8]| -> Entry {
             let object = json!({"metadata": {"name": "n"}, "spec": {"identityKey": STANDARD.encode(key)},
                 "status": {"voter": true, "addresses": [

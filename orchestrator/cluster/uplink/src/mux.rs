@@ -1,16 +1,16 @@
-//! `podium-trunk/1`: all sessions of a worker with one voter, as lanes of one connection.
+//! Stream multiplexing (`podium-trunk/1`): all of a worker's sessions with one voter share one connection.
 //!
-//! A voter of 10,000 workers has 10,000 descriptors for them, and no handshake for a call. On a lane is said what would be said on a
-//! connection of its own: [`crate::worker`]'s protocol, or [`crate::heartbeat`]'s. A lane that is not read holds up no other, and a
-//! large share delays the answer to a beat by one window at most.
+//! A voter needs one file descriptor per worker and no handshake per call. Each stream carries the same protocol as a dedicated connection:
+//! [`crate::worker`] or [`crate::heartbeat`]. An unread stream blocks no other, and a large list delays a heartbeat acknowledgement by at
+//! most one flow-control window.
 //!
 //! ```text
-//!  frame: kind (u8) · lane (u32) · length (u16) · so many bytes        little endian
+//!  frame: kind (u8) · stream ID (u32) · length (u16) · payload         little endian
 //!
-//!  0 open for calls, 1 open for beats     the worker's alone
-//!  2 bytes of the lane                    no more than the other end has allowed: at first a window
-//!  3 half a window more is allowed
-//!  4 the lane is closed, both ways        kinds that are not known are passed over
+//!  0 open for calls, 1 open for heartbeats     sent only by the worker
+//!  2 data                                      limited by the receiver's credit, initially one window
+//!  3 grant half a window of credit
+//!  4 close both directions                     unknown kinds are ignored
 //! ```
 
 mod streams;
@@ -34,20 +34,20 @@ use crate::transport::{OpenResult, Session};
 use crate::worker::{self, AuthenticatedNode, NodeService};
 use streams::{MuxStream, MuxStreams};
 
-/// A record of TLS.
+/// Read buffer size: one TLS record.
 const READ_BYTES: usize = 16 * 1024;
 
-/// What a session with a voter is for.
+/// The type of a session with a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionKind {
-    /// A feed, or calls.
+    /// A watch stream or API calls.
     Calls,
     /// Heartbeats.
     Beats,
 }
 
 impl SessionKind {
-    /// On a connection of its own.
+    /// Returns the protocol to use on a dedicated connection.
     #[must_use]
     pub fn protocol(self) -> Protocol {
         match self {
@@ -57,20 +57,20 @@ impl SessionKind {
     }
 }
 
-/// The worker's end. Dropping it ends the connection and all its lanes.
+/// The worker's end of a multiplexed connection. Dropping it closes the connection and all streams.
 pub struct MuxConnection {
     lanes: MuxStreams,
     carrier: AbortHandle,
 }
 
 impl MuxConnection {
-    /// On a connection on which nothing has been said.
+    /// Starts multiplexing on a fresh connection.
     #[must_use]
     pub fn start(session: impl Session) -> Self {
         let mut carrier = MuxDriver { session, lanes: MuxStreams::default() };
         let lanes = carrier.lanes.clone();
         let carry = poll_fn(move |context| {
-            // A voter opens none.
+            // A voter never opens streams.
             carrier.receive(context, &mut |_, lane| drop(lane))?;
             carrier.send(context)?;
             Poll::<io::Result<()>>::Pending
@@ -78,27 +78,24 @@ impl MuxConnection {
         Self { lanes, carrier: tokio::spawn(carry).abort_handle() }
     }
 
-    /// One more lane.
-    ///
-    /// # Errors
-    /// There are too many, or the connection is over.
+    /// Opens a stream. Fails at the stream limit or if the connection is closed.
     pub fn open(&self, purpose: SessionKind) -> OpenResult {
         Ok(Box::new(self.lanes.open(purpose)?))
     }
 
-    /// Whether the connection is.
+    /// Whether the connection is closed.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.carrier.is_finished() || self.lanes.is_over()
     }
 
-    /// How long ago something was said after which nothing has come.
+    /// Returns how long sent data has gone without any response.
     #[must_use]
     pub fn owes_for(&self) -> Duration {
         self.lanes.owed().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns when something has come since the last that was said. One at a time may wait.
+    /// Resolves once data has arrived after the last send. Supports one waiter at a time.
     pub async fn answered(&self) {
         poll_fn(|context| self.lanes.poll_answered(context)).await;
     }
@@ -110,10 +107,7 @@ impl Drop for MuxConnection {
     }
 }
 
-/// The voter's end, for a node whose key has been checked. A machine without a `desk` only hears beats.
-///
-/// # Errors
-/// How the connection has ended.
+/// Serves an authenticated worker's connection until it ends. Without a `desk`, only heartbeats are accepted.
 pub async fn serve(
     session: impl Session,
     visitor: &AuthenticatedNode,
@@ -122,9 +116,9 @@ pub async fn serve(
 ) -> io::Result<()> {
     carry(session, |purpose, lane| async move {
         let node = &visitor.node;
-        // Each in a box of its own size, for there are tens of thousands.
+        // Box each future separately, because there are tens of thousands.
         let ended = match (purpose, desk) {
-            // Voters have connections of their own: nobody here is believed about others.
+            // Voters use dedicated connections, so peer reports on this one are untrusted.
             (SessionKind::Beats, _) => {
                 let served = Box::pin(heartbeat::serve(lane, node, false, board));
                 served.await.map_err(|error| error.to_string())
@@ -133,16 +127,16 @@ pub async fn serve(
                 let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, visitor));
                 served.await.map_err(|error| error.to_string())
             }
-            (SessionKind::Calls, None) => Err("this node is no voter".to_owned()),
+            (SessionKind::Calls, None) => Err("this node is not a voter".to_owned()),
         };
         if let Err(error) = ended {
-            tracing::debug!(node, ?purpose, error, "a lane of a worker ended");
+            tracing::debug!(node, ?purpose, error, "a worker's stream ended");
         }
     })
     .await
 }
 
-/// Serves all lanes in the task of their connection: what they say in one turn leaves in one write.
+/// Serves all streams in the connection's task, so that their output from one poll goes out in one write.
 async fn carry<F: Future<Output = ()>>(
     session: impl Session,
     serve: impl Fn(SessionKind, MuxStream) -> F,
@@ -158,14 +152,14 @@ async fn carry<F: Future<Output = ()>>(
     .await
 }
 
-/// Moves bytes between a connection and its lanes, which end with it.
+/// Moves bytes between a connection and its streams. Dropping it closes the streams.
 struct MuxDriver<S> {
     session: S,
     lanes: MuxStreams,
 }
 
 impl<S: Session> MuxDriver<S> {
-    /// Takes all that has come.
+    /// Reads all available data.
     fn receive(
         &mut self,
         context: &mut Context<'_>,
@@ -186,7 +180,7 @@ impl<S: Session> MuxDriver<S> {
         }
     }
 
-    /// Gives the connection as much as it takes.
+    /// Writes as much as the connection accepts.
     fn send(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let mut session = Pin::new(&mut self.session);
         let mut send = |context: &mut Context<'_>| {

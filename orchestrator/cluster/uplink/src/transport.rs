@@ -1,4 +1,4 @@
-//! The way to a voter: a connection for each session, or for all of them one [`MuxConnection`].
+//! Transports to a voter: one connection per session, or one multiplexed [`MuxConnection`] for all.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,25 +12,25 @@ use tokio::time::Instant;
 
 use crate::mux::{MuxConnection, SessionKind};
 
-/// A session with another machine whose key was checked, before anything was said on it.
+/// A fresh stream to an authenticated machine.
 pub trait Session: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Session for S {}
 
-/// A session; or why there is none.
+/// A session, or the connection error.
 pub type OpenResult = Result<Box<dyn Session>, String>;
-/// The same, with what the other end speaks on it.
+/// A session with its negotiated protocol, or the connection error.
 pub type ConnectResult = Result<(Protocol, Box<dyn Session>), String>;
 
 /// Opens sessions with voters.
 pub trait VoterTransport: Send + Sync + 'static {
-    /// With the voter that has this key.
+    /// Opens a session to the voter with this key.
     fn open<'a>(&'a self, voter: &'a [u8], purpose: SessionKind) -> BoxFuture<'a, OpenResult>;
 }
 
-/// Makes connections to machines.
+/// Opens connections to machines.
 pub trait Connect: Send + Sync + 'static {
-    /// To the machine that has this key.
+    /// Connects to the machine with this key.
     fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, ConnectResult>;
 }
 
@@ -40,13 +40,13 @@ impl Connect for Peers {
     }
 }
 
-/// A connection as [`Connect`] gives it.
+/// Converts a peer session to the result type of [`Connect`].
 #[must_use]
 pub fn connected(session: podium_peer::Session) -> (Protocol, Box<dyn Session>) {
     (session.protocol(), Box::new(session.stream))
 }
 
-/// A connection for each session: among voters, which are few.
+/// One connection per session. Used between voters, which are few.
 pub struct DirectTransport(pub Arc<dyn Connect>);
 
 impl VoterTransport for DirectTransport {
@@ -55,14 +55,14 @@ impl VoterTransport for DirectTransport {
     }
 }
 
-/// A worker's: one connection to each voter. To one of the version before, one for each session.
+/// A worker's transport: one multiplexed connection per voter. Falls back to one connection per session for an older voter.
 pub struct MuxTransport {
     connect: Arc<dyn Connect>,
     silence: Duration,
     voters: Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<VoterConnection>>>>,
 }
 
-/// How it is with one voter. Who holds it may dial.
+/// Connection state for one voter. Only the lock holder dials.
 #[derive(Default)]
 struct VoterConnection {
     trunk: Option<MuxConnection>,
@@ -71,8 +71,8 @@ struct VoterConnection {
 }
 
 impl MuxTransport {
-    /// A trunk that has owed an answer for `silence` is replaced if another can be had: behind a partition TCP would wait ever longer
-    /// before it tried again. If it answers first it stays, so a voter that has only stalled need not tell everybody everything anew.
+    /// A connection that is unresponsive for `silence` is replaced if a new dial succeeds, which avoids TCP backoff after a partition. It
+    /// is kept if it responds first, so that a briefly stalled voter does not have to resend every worker's list.
     #[must_use]
     pub fn new(connect: Arc<dyn Connect>, silence: Duration) -> Self {
         Self { connect, silence, voters: Mutex::default() }
@@ -85,7 +85,7 @@ impl MuxTransport {
         let dial = || self.connect.connect(voter, Protocol::Trunk);
         let dialled = match (&line.trunk, &line.failure) {
             (Some(trunk), _) if trunk.owes_for() < self.silence => return trunk.open(purpose),
-            // Those who have waited for one attempt do not each make another.
+            // Callers that waited for a failed dial share its error.
             (_, Some((at, reason))) if *at > asked => return Err(reason.clone()),
             (Some(trunk), _) => tokio::select! {
                 () = trunk.answered() => return trunk.open(purpose),

@@ -1,11 +1,11 @@
-//! Who votes, by their keys: whoever may speak for the cluster.
+//! Trusted voter keys: the machines that may act for the cluster.
 //!
-//! Voters see everything and may ask for everything; a node that was taken over must not become one by saying so. So nothing
-//! that a node writes is proof, its Machine's `status.voter` least of all. On a machine with a replica the keys are those that
-//! the store's membership pins. On one without they are those that came with its place in the cluster, and from then on
-//! those that a voter among them told ([`crate::worker`]); they are kept on STATE, so that it trusts nobody else after a start.
+//! Voters have full access, so a compromised node must not be able to claim that role. Nothing that a node writes is trusted, least of all
+//! its Machine's `status.voter`. A machine with a replica uses the keys in the Raft membership. A worker starts with the keys in its join
+//! response and accepts updates only from a trusted voter ([`crate::worker`]). It stores them on the STATE partition, so that it trusts no
+//! others after a restart.
 //!
-//! A machine that was away until none of the voters that it knew votes any more has to be made blank, and joins anew.
+//! A machine that stays offline until all voters it knew have been replaced must be wiped and joined again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ pub type Keys = BTreeSet<Vec<u8>>;
 pub struct Voters(Arc<watch::Sender<Keys>>);
 
 impl Voters {
-    /// These, for now.
+    /// Creates the set with these initial keys.
     pub fn new(keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
         let keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
         Self(Arc::new(watch::Sender::new(keys)))
     }
 
-    /// They are these from now on; gives whether that is news. There is no cluster without voters: nobody is no news.
+    /// Replaces the keys and returns whether they changed. An empty set is ignored, because every cluster has voters.
     pub fn are(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
         let keys: Keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
         self.0.send_if_modified(|known| {
@@ -47,12 +47,11 @@ impl Voters {
         self.0.borrow().contains(key)
     }
 
-    /// All of them.
     pub fn keys(&self) -> Keys {
         self.0.borrow().clone()
     }
 
-    /// All of them, and every change.
+    /// Subscribes to the voter keys.
     pub fn subscribe(&self) -> watch::Receiver<Keys> {
         self.0.subscribe()
     }
@@ -64,7 +63,7 @@ pub fn pinned(membership: &Membership) -> impl Iterator<Item = Vec<u8>> {
     members.filter(|it| membership.is_voter(it.id)).map(|it| it.public_key.clone())
 }
 
-/// What a machine without a replica is told of them, kept on its disk.
+/// A worker's on-disk copy of the voter keys.
 pub struct VoterKeyCache {
     voters: Voters,
     joined: JoinResponse,
@@ -72,22 +71,22 @@ pub struct VoterKeyCache {
 }
 
 impl VoterKeyCache {
-    /// Begins with what is on the disk.
+    /// Starts from the persisted state.
     pub fn new(voters: Voters, joined: JoinResponse, files: StateFiles) -> Self {
         Self { voters, joined, files }
     }
 
-    /// A voter has said that these are the voters.
+    /// Stores the voter keys reported by a trusted voter.
     pub fn told(&mut self, keys: Vec<Vec<u8>>) {
         if !self.voters.are(keys) {
             return;
         }
         self.joined.voters = self.voters.keys().into_iter().collect();
         tracing::info!(voters = self.joined.voters.len(), "the voters have changed");
-        // After a start it would trust those of before, of whom one tells again.
-        // It takes as long as a small file takes to be synced, and is seldom.
+        // If this fails, a restart uses the previous voters, one of which sends the update again. Blocking is acceptable: this is one
+        // rare, small fsync.
         if let Err(error) = block_on(self.files.keep_joined(&self.joined)) {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot keep who votes");
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot save the voter keys");
         }
     }
 }
@@ -100,7 +99,7 @@ mod tests {
     use podium_store::{Member, MemberId};
 
     #[test]
-    fn voters_are_those_whom_the_membership_lets_vote() {
+    fn voter_keys_come_from_raft_membership() {
         let member = |id: u64| Member { id: MemberId(id), public_key: vec![id as u8; 3] };
         let members = (1..=4).map(|id| (MemberId(id), member(id))).collect();
         let voting = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_no_news_and_an_empty_key_is_nobody() {
+    fn empty_sets_and_empty_keys_are_ignored() {
         let voters = Voters::new([vec![1], Vec::new()]);
         assert!(!voters.has(&[]));
         assert!(!voters.are([]) && !voters.are([Vec::new()]) && !voters.are([vec![1]]));
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_told_outlives_a_start() {
+    fn voter_keys_persist_across_restart() {
         let files = StateFiles::new(Arc::new(MemoryDisk::new()));
         let joined = JoinResponse {
             cluster: ClusterId(1),

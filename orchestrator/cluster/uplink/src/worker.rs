@@ -1,15 +1,14 @@
-//! A node without a replica, and the voter that it asks.
+//! Worker-to-voter protocol: the node-scoped watch and API calls of a node without a replica.
 //!
 //! ```text
-//!  worker                               podium-node/1                     voter
-//!  agent, services, names ─ Mirror ◄── follow ◄──── share, changes ──── tell ◄─ feeds ─ store
-//!  status, events ───────── Remote ──────────────── calls ────────────► serve ── pipeline, as the node's user
+//!  worker                                podium-node/1            voter
+//!  agent, services, DNS ─ watch cache ◄── list, changes ──────── watch streams ◄── store
+//!  status, events ─────── API client ──── calls ───────────────► API pipeline, as the node's user
 //! ```
 //!
-//! The voter sends what `podium_api::node_watch` says is the node's, and carries out calls through the pipeline as
-//! `system:node:<name>`, so that the authorizer judges them like any client's. A session is opened by the node, by whatever
-//! way it has ([`Dial`]); the voter has checked the node's key before it serves, and the node the voter's. Who votes, and so may
-//! be asked next time, the voter says too.
+//! The voter sends the objects that `podium_api::node_watch` selects for the node. It runs calls through the API pipeline as
+//! `system:node:<name>`, so they are authorized like any client's. The node opens sessions over any available transport ([`Dial`]), and
+//! both sides verify each other's keys first. The voter also sends the current voter list, for future connections.
 
 mod batch_codec;
 mod certificate;
@@ -33,8 +32,8 @@ pub(crate) use serve::serve_in;
 pub use serve::{AuthenticatedNode, NodeCertifier, NodeService, ServeError, serve};
 pub use watch_client::follow;
 
-/// Opens sessions with some voter.
+/// Opens sessions to any voter.
 pub trait Dial: Send + Sync + 'static {
-    /// A new session with any voter that answers; the error says why there is none.
+    /// Opens a session to any reachable voter.
     fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>>;
 }

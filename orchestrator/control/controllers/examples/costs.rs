@@ -1,7 +1,7 @@
-//! What pods cost the leader's driver, by how many nodes there are.
+//! Benchmark of the controller driver's per-pod cost at different cluster sizes.
 //!
-//! `cargo run --release -p podium-controllers --example costs [nodes]...` prints the time that [`Driver::step`] takes, all events and answers
-//! included. API, store and nodes are a few lines here, and are not counted. Nothing is asserted: these are figures to look at.
+//! `cargo run --release -p podium-controllers --example costs [nodes]...` prints the time spent in [`Driver::step`], including all events
+//! and API responses. The API server, store and nodes are fakes and are not timed. Nothing is asserted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, Step, object};
 use serde_json::{Value, json};
 
-/// Everything that is no decision.
+/// The driver with a fake API server, store and nodes.
 struct Harness {
     driver: Driver,
     now: Now,
@@ -21,7 +21,7 @@ struct Harness {
     events: Vec<ObjectEvent>,
     revision: u64,
     runs: VecDeque<(RunId, Vec<Call>)>,
-    /// Bound, and not running yet.
+    /// Pods that are bound but not yet running.
     starting: Vec<ObjectKey>,
     spent: Duration,
     longest: Duration,
@@ -134,7 +134,7 @@ impl Harness {
         }
     }
 
-    /// Until there is nothing to do. Pods run as soon as they are bound.
+    /// Runs until the driver is idle. Pods start as soon as they are bound.
     fn settle(&mut self) {
         while !self.events.is_empty() || !self.runs.is_empty() || !self.driver.idle() {
             self.now.monotonic += Duration::from_millis(5);
@@ -142,7 +142,7 @@ impl Harness {
                 let results = calls.iter().map(|call| self.call(&call.step)).collect();
                 self.step(Input::Finished { run, results });
             }
-            // As many as a leader takes in at once.
+            // The leader's event batch size.
             let rest = self.events.split_off(self.events.len().min(512));
             let events = std::mem::replace(&mut self.events, rest);
             let through = self.events.first().map_or(self.revision, |next| next.revision - 1);
@@ -164,7 +164,7 @@ impl Harness {
         }
     }
 
-    /// What each of so many pods has cost since this was told last.
+    /// Prints the cost per pod since the previous report.
     fn tell(&mut self, what: &str, pods: usize) {
         self.settle();
         let each = self.spent.as_secs_f64() * 1e6 / f64::from(u32::try_from(pods).expect("few"));
@@ -181,7 +181,7 @@ impl Harness {
         self.create("v1", "Service", resources::SERVICES, name, &service);
     }
 
-    /// Some pods are not ready any more, one after the other.
+    /// Marks `pods` pods not ready, one at a time.
     fn shake(&mut self, name: &str, pods: usize) {
         let all = self.objects.keys().filter(|key| key.resource == resources::PODS);
         let some = all.filter(|key| key.name.starts_with(name)).take(pods);
@@ -211,7 +211,7 @@ impl Harness {
     }
 }
 
-/// RFC 7386.
+/// Applies a JSON merge patch (RFC 7386).
 fn merge(target: &mut Value, patch: &Value) {
     let (Value::Object(target), Value::Object(patch)) = (&mut *target, patch) else {
         *target = patch.clone();
@@ -241,19 +241,19 @@ fn spread(key: &str, name: &str) -> Value {
 
 fn main() {
     let asked: Vec<usize> = std::env::args().skip(1).filter_map(|it| it.parse().ok()).collect();
-    // First, while no memory is there to be used again.
+    // Measure memory first, before the allocator has freed memory to reuse.
     memory();
     look();
     for nodes in if asked.is_empty() { vec![1_000, 5_000, 10_000] } else { asked } {
         println!("{nodes} nodes");
         let mut rig = Harness::new(nodes);
-        rig.tell("(nodes come, each)", nodes);
+        rig.tell("(node registration)", nodes);
         rig.deploy("web", 10_000, &json!({}));
         rig.tell("a Deployment of 10,000", 10_000);
         rig.publish("web");
         rig.tell("a Service for them", 10_000);
         rig.shake("web", 20);
-        rig.tell("one of its endpoints falls out", 20);
+        rig.tell("one endpoint becomes not ready", 20);
         rig.deploy("host", 1_000, &spread("kubernetes.io/hostname", "host"));
         rig.tell("1,000, hard spread over hosts", 1_000);
         rig.deploy("zone", 1_000, &spread("topology.kubernetes.io/zone", "zone"));
@@ -281,7 +281,7 @@ fn main() {
     }
 }
 
-/// A world of 10,000 running pods, with their events.
+/// Measures the controller cache's memory for 10,000 running pods and their Events.
 fn memory() {
     let mut rig = Harness::new(100);
     rig.deploy("web", 10_000, &json!({}));
@@ -297,7 +297,7 @@ fn memory() {
         begun.elapsed().as_secs_f64() * 1e6 / f64::from(u32::try_from(stored.len()).expect("few"));
     let memory = (resident_kib() - before) / 10_000.0;
     println!(
-        "a world of 10,000 pods, two events each: {memory:.2} KiB a pod; {each:.1} µs to take in an object"
+        "cache of 10,000 pods, two events each: {memory:.2} KiB per pod; {each:.1} µs to apply an object"
     );
 }
 
@@ -318,8 +318,5 @@ fn look() {
     }
     let begun = Instant::now();
     health.look(now);
-    println!(
-        "a look at 10,000 nodes that are heard: {:.2} ms",
-        begun.elapsed().as_secs_f64() * 1e3
-    );
+    println!("health check of 10,000 live nodes: {:.2} ms", begun.elapsed().as_secs_f64() * 1e3);
 }

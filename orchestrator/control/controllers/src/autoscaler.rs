@@ -1,12 +1,12 @@
-//! The HorizontalPodAutoscaler controller: as many replicas as the load asks for.
+//! HorizontalPodAutoscaler (HPA) controller.
 //!
 //! ```text
-//!   meter: every ten seconds ─► nodes say what pods use ─► demand: so many would do ─► pace: so many for now ─► Advice ─► plan
-//!                         └──► servers of others, their metrics ─┘
+//!   every 10 s ─► pod usage from nodes ────────┬─► desired replicas ─► scaling behavior ─► recommendation ─► plan
+//!            └──► custom and external metrics ─┘
 //! ```
 //!
-//! Only nodes with pods of an autoscaler are asked; without one, nothing is measured. What was wanted lately is in the leader's memory
-//! alone. A new leader takes the replicas that there are for just wanted, so a change of leader never hurries anything.
+//! Only nodes that run autoscaled pods are queried; without an HPA nothing is measured. Recent recommendations live only in the leader's
+//! memory. A new leader seeds them with the current replica count, so a failover never accelerates scaling.
 
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::kinds::autoscaling::metric_query::Scale;
@@ -32,25 +32,24 @@ pub use metrics_poller::Summaries;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Autoscaler;
 
-/// What one measurement says to one autoscaler.
+/// The replica recommendation for one HPA from one metrics round.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Recommendation {
-    /// Of the autoscaler. To one that was changed since, it says nothing.
+    /// The HPA's generation. The recommendation is ignored once the HPA changes.
     generation: Option<i64>,
-    /// The replicas that there were. Once there are others, it has been followed or is out of date.
+    /// The observed replica count. Once the count differs, the recommendation has been applied or is stale.
     from: i32,
     to: i32,
-    /// What is scaled, if it is of a custom kind.
+    /// The target's `scale` subresource, if the target is a custom resource.
     scale: Option<Scale>,
     /// `status.currentMetrics`.
     metrics: Vec<Value>,
-    /// Why some of them, or all, are not known.
+    /// The reason why some or all metrics are unavailable.
     hindrance: Option<ConditionReason>,
-    /// Why there shall not be as many as they ask for.
+    /// The reason why the replica count that the metrics call for was limited.
     limit: Option<ConditionReason>,
 }
 

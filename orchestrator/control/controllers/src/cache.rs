@@ -1,20 +1,19 @@
-//! What is known about the cluster: every object, typed and indexed, at one revision, and the books that follow from them.
+//! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with derived aggregates.
 //!
-//! A world is built by [`Cache::apply`] from the store's watch stream. The only thing in it that no object says is what the leader
-//! makes of the nodes that it hears ([`Cache::judgement`]) and of the pods that it measures, and what extenders say.
-//! Every index is exact after every call: it is changed together with the objects. All that is gone through is ordered, so iteration is the same on
-//! every node.
+//! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health ([`Cache::judgement`]),
+//! autoscaler recommendations and extender state. Indexes are updated together with the objects, so they are exact after every call. All
+//! iterated collections are ordered, so iteration is the same on every node.
 //!
-//! # Books
+//! # Aggregates
 //!
-//! A plan that needs a number asks for it, and never walks all pods of a node or of a workload: [`Cache::nodes`] has for each node
-//! what it offers and what is taken, [`Cache::tallies`] for each likeness of pods how many serve and where they are, and
-//! [`Cache::waiting`] who is to be placed. Each event moves them by what it changes.
+//! Controllers read counts instead of scanning a node's or workload's pods. [`Cache::nodes`] has each node's capacity and usage,
+//! [`Cache::tallies`] the readiness and locations of each pod group, and [`Cache::waiting`] the pending pods. Each event updates them
+//! incrementally.
 //!
 //! # Revision
 //!
-//! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision of which *all* events
-//! have been applied; whoever feeds the world says so by [`Cache::complete`]. Plans are made between such marks only.
+//! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision whose events have *all* been applied,
+//! as signalled by [`Cache::complete`]. Plans are computed only at such boundaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,9 +58,8 @@ use objects::Objects;
 pub struct ObjectEvent {
     /// The revision of the transaction.
     pub revision: u64,
-    /// The object.
     pub key: ObjectKey,
-    /// Its stored form; `None` if it was deleted.
+    /// The stored JSON; `None` for a deletion.
     stored: Option<Bytes>,
 }
 
@@ -72,23 +70,22 @@ impl ObjectEvent {
         Self::shared(key, revision, Bytes::copy_from_slice(json))
     }
 
-    /// The same with the store's own bytes, so that what is kept of them takes no more memory.
+    /// A put that shares the store's buffer, so that retained bytes need no extra memory.
     #[must_use]
     pub fn shared(key: ObjectKey, revision: u64, json: Bytes) -> Self {
         Self { revision, key, stored: Some(json) }
     }
 
-    /// The object is gone.
+    /// The object was deleted.
     #[must_use]
     pub fn delete(key: ObjectKey, revision: u64) -> Self {
         Self { revision, key, stored: None }
     }
 }
 
-/// What applying an event changed.
+/// The change that an event made to the cache.
 #[derive(Debug, Clone)]
 pub struct Change {
-    /// The object.
     pub key: Arc<ObjectKey>,
     /// The revision of the event.
     pub revision: u64,
@@ -126,7 +123,7 @@ impl Change {
         self.before.iter().chain(&self.after)
     }
 
-    /// Whether a workload has another pod than before, or may count it otherwise.
+    /// Whether the change may affect a workload's replica counts.
     #[must_use]
     pub fn counts(&self) -> bool {
         match (self.before::<Pod>(), self.after::<Pod>()) {
@@ -141,7 +138,7 @@ impl Change {
     }
 }
 
-/// All objects at one revision. Cloning it is as dear as its maps are large; tests do, the driver does not.
+/// The controller cache: all objects at one revision. Cloning copies all maps, so only tests do it.
 #[derive(Debug, Clone, Default)]
 pub struct Cache {
     revision: u64,
@@ -151,34 +148,34 @@ pub struct Cache {
     judgements: BTreeMap<String, NodeAssessment>,
     /// Objects of which only the metadata is cached, because the rest caused a panic.
     pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
-    /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their lines.
+    /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their groups.
     pub(crate) quarantined_pods: Vec<Arc<Pod>>,
-    /// How far pods are with the scheduler's extenders.
+    /// The scheduler extender state of pending pods.
     pub(crate) cases: ExtenderPods,
-    /// What the last measurement says to each autoscaler, by its uid.
+    /// The latest recommendation for each HPA, by UID.
     pub(crate) advice: BTreeMap<Arc<str>, Recommendation>,
 }
 
 impl Cache {
-    /// An empty world, before the first event.
+    /// Creates an empty cache.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The last revision of which all events are in.
+    /// The last fully applied revision.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Says that all events up to and including this revision have been applied. Never goes back.
+    /// Marks all events up to and including this revision as applied. The revision never decreases.
     pub fn complete(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
     }
 
-    /// Takes in one event. Events come in order of revision; one that is not newer than what is known of its object is
-    /// ignored (a snapshot and the watch that follows it may overlap), and gives `None`.
+    /// Applies one event, in revision order. Returns `None` for an event no newer than the cached object, since a snapshot and its watch
+    /// may overlap.
     pub fn apply(&mut self, event: &ObjectEvent) -> Option<Change> {
         let before = self.objects.get(&event.key).cloned();
         if before.as_ref().is_some_and(|before| before.revision >= event.revision) {
@@ -203,13 +200,13 @@ impl Cache {
         self.objects.get(key)
     }
 
-    /// An object of a kind that controllers look into.
+    /// The typed view of an object.
     #[must_use]
     pub fn get<T: Typed>(&self, key: &ObjectKey) -> Option<&Arc<T>> {
         if key.resource == T::RESOURCE { self.typed(self.objects.get(key)?) } else { None }
     }
 
-    /// The same, with its metadata.
+    /// An object together with its typed view.
     #[must_use]
     pub fn whole<T: Typed>(&self, key: &ObjectKey) -> Option<(&Object, &Arc<T>)> {
         let object = self.object(key)?;
@@ -249,7 +246,7 @@ impl Cache {
         self.objects.of_in(&T::RESOURCE, namespace)
     }
 
-    /// The same of any resource.
+    /// The objects of any resource in a namespace, by name.
     pub(crate) fn of_in<'a>(
         &'a self,
         resource: &GroupResource,
@@ -269,7 +266,7 @@ impl Cache {
         self.keyed(self.index.dependents.get(uid))
     }
 
-    /// How many they are.
+    /// The number of objects that name this UID as an owner.
     pub(crate) fn dependents_count(&self, uid: &str) -> usize {
         self.index.dependents.get(uid).map_or(0, BTreeSet::len)
     }
@@ -282,17 +279,17 @@ impl Cache {
         self.dependents(uid).filter_map(|object| Some((&object.key, self.typed(object)?)))
     }
 
-    /// ReplicaSets or ControllerRevisions of a namespace that no controller manages. Such pods are in [`Cache::tallies_of`] no controller.
+    /// A namespace's orphaned ReplicaSets or ControllerRevisions. For orphaned pods, call [`Cache::tallies_of`] with an empty controller.
     pub fn unowned<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.unowned.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
-    /// Workloads of a kind in a namespace that want to roll when a ConfigMap or a Secret changes.
+    /// A namespace's workloads that opted in to restarts on ConfigMap or Secret changes.
     pub(crate) fn rolling<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
-    /// Services, workloads or PodDisruptionBudgets of a namespace that may select these labels: all that do, and some that do not.
+    /// A superset of the namespace's Services, workloads or PodDisruptionBudgets that select these labels.
     pub fn selecting<'a, T: Typed + 'static>(
         &'a self,
         namespace: &str,
@@ -311,7 +308,7 @@ impl Cache {
         self.objects.within(namespace)
     }
 
-    /// The books of all nodes.
+    /// The resource accounting of all nodes.
     #[must_use]
     pub fn nodes(&self) -> &Nodes {
         &self.index.nodes
@@ -329,7 +326,7 @@ impl Cache {
         self.index.nodes.named(node).into_iter().flat_map(NodeInfo::pods)
     }
 
-    /// How many pods of a namespace there are of each likeness.
+    /// The pod groups of a namespace, with their counts.
     pub fn tallies<'a>(
         &'a self,
         namespace: &str,
@@ -337,7 +334,7 @@ impl Cache {
         self.index.tallies.from(&PodClass::first(namespace, ""))
     }
 
-    /// The same for those that may have all of these labels: all that do, and some that do not. It costs what it gives.
+    /// A superset of the pod groups that have all these labels, at a cost proportional to the result.
     pub fn tallies_with<'a>(
         &'a self,
         namespace: &str,
@@ -348,7 +345,7 @@ impl Cache {
         marked.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
-    /// The same for the pods that the object with this uid manages; for those that nobody does if it is empty.
+    /// The pod groups of the controller with this UID, or of unmanaged pods if it is empty.
     pub fn tallies_of<'a>(
         &'a self,
         namespace: &str,
@@ -360,7 +357,7 @@ impl Cache {
         from.take_while(move |(likeness, _)| likeness.controller == controller)
     }
 
-    /// Pods that are on no node, in lines of those that are alike.
+    /// The pending pods, in queues of equivalent pods.
     pub fn waiting(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
         self.index.waiting.lines().filter(|(likeness, spec, _)| {
             !self
@@ -370,12 +367,12 @@ impl Cache {
         })
     }
 
-    /// How many they are: each count with the name of their scheduler, and whether they may be tried (0), have gates (1) or fit nowhere (2).
+    /// Pending pod counts as `(scheduler, queue, count)`. The queue is active (0), gated (1) or unschedulable (2).
     pub(crate) fn waiting_counts(&self) -> impl Iterator<Item = (&str, usize, usize)> {
         self.index.waiting.counts.iter().map(|((name, queue), pods)| (name.as_str(), *queue, *pods))
     }
 
-    /// When the oldest pod was made that waits for nothing but its turn with the scheduler.
+    /// The creation time of the oldest pod that the scheduler has not tried yet.
     pub(crate) fn oldest_untried(&self) -> Option<Timestamp> {
         self.index.waiting.untried.keys().next().copied()
     }
@@ -385,7 +382,7 @@ impl Cache {
         self.index.finished_pods.iter().map(|(_, key)| key)
     }
 
-    /// Events, those first that have not occurred for the longest time.
+    /// Events, ordered by last occurrence, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Arc<ObjectKey>> {
         self.index.events.iter().map(|(_, key)| key)
     }
@@ -395,24 +392,24 @@ impl Cache {
         self.keyed(self.index.slices_by_service.get(&(namespace.to_owned(), service.to_owned())))
     }
 
-    /// Objects of one kind that have a link of storage.
+    /// The objects of one kind under a storage index key.
     pub(crate) fn linked<'a, T: Typed + 'static>(
         &'a self,
         link: &IndexKey,
     ) -> impl Iterator<Item = &'a T> + use<'a, T> {
-        // An opaque object has no links, so it may be among those that are asked for.
+        // An opaque object is not indexed, so it could be missing from the result.
         self.require_cached(|key| key.resource == T::RESOURCE && key.resource != Pod::RESOURCE);
         let objects = self.keyed(self.index.linked.get(link));
         objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
     }
 
-    /// What the leader makes of a node; `None` where nobody judges.
+    /// The leader's health assessment of a node; `None` without health monitoring.
     #[must_use]
     pub fn judgement(&self, node: &str) -> Option<&NodeAssessment> {
         self.judgements.get(node)
     }
 
-    /// Notes what the leader makes of a node.
+    /// Stores a node's health assessment.
     pub fn judge(&mut self, node: &str, judgement: Option<NodeAssessment>) {
         match judgement {
             Some(judgement) => self.judgements.insert(node.to_owned(), judgement),

@@ -1,4 +1,4 @@
-//! Removal of requests for certificates that nobody waits for any more. A certificate outlives its request.
+//! CertificateSigningRequest (CSR) and PodCertificateRequest cleaner. Deleting a request does not affect its certificate.
 
 use std::time::Duration;
 
@@ -13,14 +13,13 @@ use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::elapsed;
 
-/// How long a request waits for somebody to decide on it. These are Kubernetes' figures.
+/// Retention of a pending CSR. These durations match Kubernetes.
 const UNDECIDED: Duration = Duration::from_secs(24 * 3600);
-/// How long it is kept after the last word about it, so that its sender can take the certificate.
+/// Retention of a CSR after its last condition update, so that the requester can fetch the certificate.
 const DECIDED: Duration = Duration::from_secs(3600);
-/// How long that of a pod is kept, whatever has come of it. Its node takes the answer within seconds, and asks anew if there was none.
+/// Retention of a PodCertificateRequest in any state. The node fetches the result within seconds, or sends a new request.
 const OF_POD: Duration = Duration::from_secs(30 * 60);
 
-/// See the module.
 #[derive(Debug, Clone, Copy)]
 pub struct CertificateCollector;
 
@@ -61,7 +60,7 @@ impl Controller for CertificateCollector {
     }
 }
 
-/// When something was decided about it last.
+/// The time of the CSR's latest condition update.
 fn last_word(request: &CertificateSigningRequest) -> Option<Timestamp> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().filter_map(|it| Some(it.last_update_time.as_ref()?.0)).max()
@@ -87,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_pods_go_after_half_an_hour() {
+    fn pod_certificate_requests_expire_after_30_minutes() {
         let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, "default", "r");
         let request =
             json!({"metadata": {"uid": "u", "creationTimestamp": "2026-11-21T10:00:00Z"}});
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_go_an_hour_after_the_last_word_or_a_day_without_one() {
+    fn csrs_expire_an_hour_after_decision_or_after_a_day_pending() {
         let said = |at: &str| json!([{"type": "Approved", "status": "True", "lastUpdateTime": at}]);
         for (conditions, left_hours) in
             [(json!([]), 14), (said("2026-11-21T10:00:00Z"), 1), (said("2026-11-21T09:00:00Z"), 0)]

@@ -1,4 +1,4 @@
-//! The upgrade of the operating system on all machines: what a ClusterUpgrade asks for becomes orders to Machines, one after the other.
+//! ClusterUpgrade controller: rolling OS upgrade that sets each Machine's desired version in turn.
 //!
 //! ```text
 //!   ClusterUpgrade ─┐                                  ┌─► Machine.spec.os: get this, boot it
@@ -7,8 +7,8 @@
 //!                                                      └─► ClusterUpgrade.status
 //! ```
 //!
-//! A machine carries its order out by itself, and says in its Machine how far it is. Deliberately elsewhere: the checks of an image, its
-//! way to a slot, and whether it serves once it runs (`podium-node`, `podium-init`).
+//! Each machine performs its own upgrade and reports progress in its Machine status. Image verification, writing the slot and boot
+//! assessment are deliberately left to `podium-node` and `podium-init`.
 //!
 //! The rules are in [`planner`].
 
@@ -41,7 +41,7 @@ pub use quorum::can_spare;
 use fleet::{CORDONED_BY, Cordon, cordon, observe, serves};
 use planner::Decision;
 
-/// Whether a node is cordoned for its upgrade: it goes down in a moment, or is about to be back.
+/// Whether a node is cordoned for an upgrade: it is about to reboot or to return.
 #[must_use]
 pub(crate) fn is_being_upgraded(node: &Node) -> bool {
     cordon(node) == Cordon::Ours
@@ -49,10 +49,10 @@ pub(crate) fn is_being_upgraded(node: &Node) -> bool {
 
 const COMPONENT: &str = "upgrade-controller";
 
-/// See the module. Its one key is the ClusterUpgrade.
+/// The upgrade controller. Its only key is the ClusterUpgrade.
 #[derive(Debug, Clone, Default)]
 pub struct UpgradeController {
-    /// The node that leads, by name.
+    /// The name of the leader node.
     pub leader: String,
 }
 
@@ -63,7 +63,7 @@ impl Controller for UpgradeController {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let is_ours = |node: &str| world.node(node).is_some_and(|it| cordon(it) == Cordon::Ours);
-        // Without an upgrade there is only what an earlier one has left.
+        // Without a ClusterUpgrade, only cordons left by an earlier one matter.
         let counts = |name: &str| world.object(&key()).is_some() || is_ours(name);
         let concerns = match &change.key.resource {
             it if *it == ClusterUpgrade::RESOURCE => true,
@@ -95,7 +95,7 @@ impl Controller for UpgradeController {
         let members = observe(world, &self.leader);
         let (Some(object), Some(upgrade)) = (world.object(key), world.get::<ClusterUpgrade>(key))
         else {
-            // Whoever takes the object away wants no more of it, and no machine left without pods.
+            // Deleting the ClusterUpgrade cancels the upgrade, and must leave no machine cordoned.
             let uncordon = planner::left_behind(&members);
             return Plan::of(
                 uncordon.iter().filter_map(|it| set_cordon(world, it, false)).collect(),
@@ -114,7 +114,7 @@ fn key() -> ObjectKey {
     ObjectKey::new(ClusterUpgrade::RESOURCE, "", CLUSTER)
 }
 
-/// Whether machines are told something, or are to be.
+/// Whether an upgrade is in progress or about to start.
 fn is_under_way(world: &Cache) -> bool {
     let upgrade = world.get::<ClusterUpgrade>(&key());
     upgrade.is_some_and(|upgrade| {
@@ -124,7 +124,7 @@ fn is_under_way(world: &Cache) -> bool {
     })
 }
 
-/// Whether a change is one of what an upgrade looks at.
+/// Whether a change affects the fields that `is_same` compares.
 fn tells<T: Typed + 'static>(change: &Change, is_same: impl Fn(&T, &T) -> bool) -> bool {
     match (change.before::<T>(), change.after::<T>()) {
         (Some(before), Some(after)) => !is_same(before, after),
@@ -163,31 +163,31 @@ fn apply(world: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Dec
     plan
 }
 
-/// What to tell, if the status has come to something.
+/// Returns the Event to emit if the upgrade has just failed or completed.
 fn news(
     object: &Object,
     before: &ClusterUpgradeStatus,
     after: &ClusterUpgradeStatus,
 ) -> Option<EventRecord> {
     if let Some(failed) = after.failed.as_ref().filter(|_| before.failed.is_none()) {
-        let message = format!("it did not work on {}: {}", failed.machine, failed.reason);
+        let message = format!("upgrade failed on machine {}: {}", failed.machine, failed.reason);
         return Some(object.notice(COMPONENT, Severity::Warning, "FellBack", message));
     }
     let is_new = |kind| progress::says(after, kind) && !progress::says(before, kind);
     is_new(progress::DONE).then(|| {
-        let message = "all machines that serve have the version".to_owned();
+        let message = "all Ready machines have the target version".to_owned();
         object.notice(COMPONENT, Severity::Normal, "Upgraded", message)
     })
 }
 
-/// Tells a machine what to have, if nobody has changed it since.
+/// Sets a Machine's desired OS version, conditional on its resourceVersion.
 fn set_order(world: &Cache, name: &str, order: &OsOrder) -> Option<Step> {
     let machine = world.named::<Machine>("", name)?;
     let of = (&machine.metadata.uid, &machine.metadata.resource_version);
     Some(patch(Machine::RESOURCE, name, of, json!({"spec": {"os": order}})))
 }
 
-/// Keeps new pods from a node for its upgrade, or lets them come again.
+/// Cordons a node for its upgrade, or uncordons it.
 fn set_cordon(world: &Cache, name: &str, on: bool) -> Option<Step> {
     let node = world.node(name)?;
     let (annotation, ours) = CORDONED_BY;

@@ -1,8 +1,7 @@
-//! What a controller is, and the list of all of them.
+//! The controller (reconciler) trait and the list of all controllers, as in kube-controller-manager.
 //!
-//! A controller is level-triggered: an event only says which keys to look at again, and a plan is made from the world as
-//! it is, never from the event. It holds no state of its own, so one that starts anew on another node goes on where the
-//! last one stopped.
+//! Controllers are level-triggered: an event only enqueues keys, and each plan is computed from the current controller cache, never from
+//! the event. Controllers are stateless, so a new leader resumes where the previous one stopped.
 
 use podium_types::{EventRecord, Now, ObjectKey, Step};
 
@@ -43,53 +42,54 @@ use crate::taint_eviction::TaintEviction;
 use crate::volume_drivers;
 use crate::volume_snapshot::{SnapshotController, SnapshotProtection};
 
-/// A pure function from a part of the world to a plan.
+/// A reconciler: a pure function from the controller cache to a plan of API writes.
 pub trait Controller: Send + Sync {
     /// Lower-case, with hyphens; in logs, metrics and the user name `system:controller:<name>`.
     fn name(&self) -> &'static str;
 
-    /// The keys whose plan may differ because of a change that `world` already includes. Too many is slow, too few is a bug.
+    /// The keys to reconcile after a change that `world` already includes. Extra keys cost time; a missing key is a bug.
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey>;
 
-    /// The keys whose plan may differ because the leader judges a node anew.
+    /// The keys to reconcile when the leader's health assessment of a node changes.
     fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
         let _ = node;
         Vec::new()
     }
 
-    /// The keys whose plan may differ because the metrics of an autoscaler have been read.
+    /// The keys to reconcile when an HPA has a new recommendation.
     fn keys_for_advice(&self, autoscaler: &ObjectKey) -> Vec<ObjectKey> {
         let _ = autoscaler;
         Vec::new()
     }
 
-    /// The keys whose plan may differ because extenders have answered.
+    /// The keys to reconcile when scheduler extenders have responded.
     fn keys_for_answer(&self) -> Vec<ObjectKey> {
         Vec::new()
     }
 
-    /// What to do about a key. Total: a key that does not exist any more gives [`Plan::nothing`].
+    /// Reconciles a key. A key that no longer exists yields [`Plan::nothing`].
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan;
 
-    /// The family of a key. Plans of one family, across controllers, are made one at a time, and each one sees all writes of
-    /// those before it. Keys that bound a shared number (a Deployment and its ReplicaSets share the surge) are one family.
+    /// The key's family (serialization group). Plans of one family run one at a time across controllers, and each sees all writes of the
+    /// earlier ones. Keys that share a limit, such as a Deployment and its ReplicaSets with the surge, form one family.
     fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let _ = world;
         key.clone()
     }
 
-    /// Whether what runs depends on it to go on serving. In a long queue its keys go before those of controllers that only add.
+    /// Whether running workloads depend on this controller for availability. Under backlog its keys precede those of controllers that only
+    /// add.
     fn keeps_alive(&self) -> bool {
         false
     }
 
-    /// How many things a plan of this key goes through, however little has changed. A key of thousands rests between two plans.
+    /// The number of items that every reconcile of this key scans. Keys with thousands are rate-limited.
     fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         let _ = (world, key);
         0
     }
 
-    /// What to tell the user when the API refused a step with this message, if anything.
+    /// The Event to emit, if any, when the API server rejects a step with this message.
     fn refused(
         &self,
         world: &Cache,
@@ -101,19 +101,19 @@ pub trait Controller: Send + Sync {
         None
     }
 
-    /// The step that notes such a refusal in the object itself, if it has a place for that. Nobody waits for it.
+    /// A fire-and-forget step that records a rejection on the object itself, if the object has a field for it.
     fn hindered(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let _ = (world, refusal, now);
         None
     }
 }
 
-/// What controllers need to know about the cluster that is not an object of it.
+/// Controller configuration that does not come from API objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// The node that leads, by name; what it leads by is not written down if this is empty.
+    /// The leader's node name. If it is empty, no leader Lease is written.
     pub leader: String,
-    /// Certificates, PEM, that clients in pods shall trust: the contents of each namespace's `kube-root-ca.crt`.
+    /// The PEM CA bundle for clients in pods, published as `kube-root-ca.crt` in each namespace.
     pub root_ca_pem: String,
     /// Finished pods beyond this number are removed, oldest first. Kubernetes' 12,500 would fill a store of the usual size.
     pub terminated_pods: usize,
@@ -145,7 +145,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(LeaderLease { holder: settings.leader.clone() }),
         Box::new(NodeLease),
         Box::new(Scheduler),
-        // Pods leave a dead node before it is told that they serve no more: the order in which both are planned.
+        // Order matters: a dead node's pods are evicted before they are marked not ready.
         Box::new(TaintEviction),
         Box::new(NodeLifecycle),
         Box::new(DeploymentController),

@@ -1,11 +1,11 @@
-//! Definitions of custom kinds: who gets a name that has become free, and how one comes to its end.
+//! CustomResourceDefinition (CRD) controller: reassigns freed names and finalizes deleted CRDs.
 //!
 //! ```text
 //!   Established ── delete ──► Terminating: no new objects ── its objects are deleted, and have gone ──► finalizer removed ──► gone
 //! ```
 //!
-//! A definition whose names are free gets them in the write that makes it. Whoever makes an object rests on the definition as it was
-//! before its deletion, so all that ever will be of the kind are known when the deletion is.
+//! A CRD without name conflicts has its names accepted in the write that creates it. Creating a custom resource is conditional on the CRD
+//! not being deleted, so all its objects are known by the time the deletion is observed.
 
 use podium_types::crd::naming::{CrdSummary, FINALIZER};
 use podium_types::{Now, ObjectKey, Propagation};
@@ -17,10 +17,10 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::workload::status;
 
-/// So many objects are deleted by one plan; their going brings about the next.
+/// Maximum deletions per plan. The deletions trigger the next plan.
 const AT_ONCE: usize = 512;
 
-/// See the module.
+/// The CRD controller.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CrdController;
 
@@ -36,7 +36,7 @@ impl Controller for CrdController {
             let keys = rivals.map(|(key, _)| key).chain([&change.key]);
             return keys.map(|key| (**key).clone()).collect();
         }
-        // Nothing but the going of an object brings an end nearer, and most objects are of groups without a dot.
+        // Only deletions advance finalization. Most objects are in API groups without a dot, which cannot be custom.
         let goes = change.after.as_ref().is_none_or(Object::terminating);
         if !goes || !change.key.resource.group.contains('.') {
             return Vec::new();
@@ -53,7 +53,7 @@ impl Controller for CrdController {
         let mut standing = outline.among(world.all::<CrdSummary>().map(|(_, it)| &**it), &time);
         if definition.terminating() && definition.metadata.has_finalizer(FINALIZER) {
             let resource = outline.resource();
-            // One that a later version of Podium has made a kind of its own has no objects.
+            // A CRD whose resource became built-in in a later Podium version owns no objects.
             let is_own = podium_types::kinds::stored(&resource).is_none();
             let objects = || world.of(&resource).filter(move |_| is_own);
             let Some(first) = objects().next() else {

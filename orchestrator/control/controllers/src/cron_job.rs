@@ -1,13 +1,13 @@
-//! The CronJob controller: one Job for each time that is due. Of several that were missed, the last is made up for.
+//! CronJob controller: creates one Job per scheduled time. Of several missed times, only the latest is run.
 //!
 //! # Invariant
 //!
-//! No time has two runs, whatever leaders and clocks do:
+//! No scheduled time runs twice, despite leader changes and clock jumps:
 //!
 //! ```text
-//!   1. a Job is made, under a name that says its time     a second one is refused while it is there
-//!   2. the CronJob's diary says that the time is served   a second one is never asked for
-//!   3. only then does the Job get pods                    one that was deleted before (2) has not run
+//!   1. the Job is created, named after its time   a duplicate is rejected while the Job exists
+//!   2. the schedule history records the time      a duplicate is never requested
+//!   3. only then does the Job get pods            a Job deleted before (2) has not run
 //! ```
 
 mod schedule_history;
@@ -35,12 +35,11 @@ use crate::workload::pods::Workload;
 use schedule_history::ScheduleHistory;
 
 const COMPONENT: &str = "cronjob-controller";
-/// The annotation that says which time a Job is for. One that was made by hand has none.
+/// The annotation with a Job's scheduled time. Manually created Jobs lack it.
 const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// Waiting is done on the monotonic clock. That the wall clock was set has to be noticed within the minute.
+/// Maximum requeue delay. Timers are monotonic, and a wall-clock jump must be noticed within a minute.
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CronJobController;
 
@@ -73,7 +72,7 @@ impl Controller for CronJobController {
     }
 }
 
-/// Whether a Job may have pods, as far as a CronJob has a say in that.
+/// Whether a Job may create pods: its CronJob, if any, must have recorded the scheduled time.
 pub(crate) fn may_begin(world: &Cache, object: &Object, job: &Job) -> bool {
     let owner = object.metadata.controller().and_then(|owner| world.by_uid(&owner.uid));
     let cron = owner.and_then(|owner| CronJob::of(&owner.view));
@@ -130,14 +129,14 @@ fn plan(world: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
             );
         }
         (Some(step), None) => plan.steps.push(step),
-        // What is deleted has left its mark.
+        // Prune only once the status reflects the Jobs to be deleted.
         (None, _) => runs.prune(&mut plan),
     }
     Some(plan)
 }
 
 impl CronJobRuns<'_> {
-    /// Those that were made by hand neither hold up a run nor make way for it.
+    /// The unfinished scheduled Jobs. Manually created Jobs are exempt from the concurrency policy.
     fn active(&self) -> impl Iterator<Item = &Object> {
         self.jobs
             .iter()
@@ -170,7 +169,7 @@ impl CronJobRuns<'_> {
         plan.push_told(Step::Create { resource: Job::RESOURCE, object }, notice);
     }
 
-    /// Deletes the Jobs that have ended, but for the last few.
+    /// Deletes finished Jobs beyond the history limits.
     fn prune(&self, plan: &mut Plan) {
         let (good, bad) =
             (self.spec.successful_jobs_history_limit, self.spec.failed_jobs_history_limit);

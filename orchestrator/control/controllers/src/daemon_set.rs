@@ -1,15 +1,15 @@
-//! The DaemonSet controller: one pod on every node that the template allows.
+//! DaemonSet controller: runs one pod on every node that the template allows.
 //!
-//! Each pod is made for its node, and the scheduler binds it when there is room. A new template reaches the nodes in one of two ways:
+//! Each pod is pinned to its node, and the scheduler binds it when it fits. A rolling update works in one of two ways:
 //!
 //! ```text
-//!   maxUnavailable   the old pod goes, and the new one is made when it is gone
-//!   maxSurge         the new pod is made, and the old one goes when that serves
+//!   maxUnavailable   delete the old pod, then create the new one once it is gone
+//!   maxSurge         create the new pod, then delete the old one once the new one is available
 //! ```
 //!
-//! An old pod that does not serve is replaced whatever these say. A plan looks at every node, so in a large cluster plans keep a distance.
+//! An unavailable old pod is replaced regardless of these limits. Each reconcile scans every node, so it is rate-limited in large clusters.
 //!
-//! `placement` knows which nodes are to have a pod; `startup` opens a new node to other pods.
+//! `placement` selects the nodes; `startup` removes a new node's startup taint.
 
 mod placement;
 mod startup;
@@ -37,7 +37,6 @@ pub use startup::NodeStartup;
 
 const COMPONENT: &str = "daemonset-controller";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DaemonSetController;
 
@@ -76,15 +75,15 @@ impl Controller for DaemonSetController {
     }
 }
 
-/// What a set has on one node.
+/// A DaemonSet's pods on one node.
 #[derive(Default)]
 struct NodeDaemons<'a> {
     welcome: NodeEligibility,
     /// The pod of the latest template.
     new: Option<DaemonPod<'a>>,
-    /// The pod of another.
+    /// The pod of an older template.
     old: Option<DaemonPod<'a>>,
-    /// A pod is on its way out. The next would fight it for the node's ports and files.
+    /// A pod is terminating. Its replacement would conflict with it over host ports and files.
     clearing: bool,
 }
 
@@ -94,10 +93,10 @@ struct DaemonPod<'a> {
     available: bool,
 }
 
-/// By the name of the node.
+/// Keyed by node name.
 type DaemonsByNode<'a> = BTreeMap<&'a str, NodeDaemons<'a>>;
 
-/// What is to be done.
+/// The pods to create and delete.
 #[derive(Default)]
 struct PodChanges<'a> {
     /// The nodes that get a pod.
@@ -111,7 +110,7 @@ impl NodeDaemons<'_> {
     }
 }
 
-/// The error is what has to be done before.
+/// Reconciles a DaemonSet. `Err` holds a prerequisite plan that must run first.
 fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Plan, Plan> {
     let owner = Owner { object, selector: &set.spec.selector };
     let workload = Workload { object, component: COMPONENT };
@@ -153,7 +152,7 @@ fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
     Ok(plan)
 }
 
-/// Brings each node a step nearer to one pod of the latest template.
+/// Moves each node one step towards running exactly one up-to-date pod.
 fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChanges<'a>) {
     let wanted = || posts.iter().filter(|(_, post)| post.welcome == NodeEligibility::Wanted);
     let strategy = set.spec.update_strategy.as_ref();

@@ -1,7 +1,7 @@
-//! The Deployment controller: from one pod template to the next, without losing too many pods or having too many.
+//! Deployment controller: rolling updates, Recreate rollouts and scaling.
 //!
-//! A Deployment owns ReplicaSets, one for each template it has had; the one that matches its template now is the *new* one,
-//! the others are *old*. A plan moves replicas from the old ones to the new one:
+//! A Deployment owns one ReplicaSet per template revision. The one that matches the current template is *new*; the others are *old*. A plan
+//! moves replicas from the old ones to the new one:
 //!
 //! ```text
 //!   paused, or spec.replicas changed ──► scale every ReplicaSet in proportion, start nothing
@@ -11,15 +11,15 @@
 //!
 //! # Invariants
 //!
-//! - Upwards: the active pods of all ReplicaSets never exceed `spec.replicas + maxSurge`. Room is counted by what each
-//!   ReplicaSet has or wants, whichever is more, so a pod that is still to be deleted takes up its place.
-//! - Downwards: a plan never lets the available pods fall below `spec.replicas − maxUnavailable`.
-//! - Both hold because plans of a Deployment and of its ReplicaSets are made one after the other (their family).
+//! - The active pods of all ReplicaSets never exceed `spec.replicas + maxSurge`. Each ReplicaSet counts with the larger of its actual and
+//!   desired replicas, so a pod awaiting deletion still counts.
+//! - A plan never lets the available pods fall below `spec.replicas − maxUnavailable`.
+//! - Both hold because the plans of a Deployment and its ReplicaSets are serialized (they form one family).
 //!
-//! Pods are counted in the world itself, not in the ReplicaSets' statuses, which lag.
+//! Pods are counted in the controller cache, because ReplicaSet statuses lag.
 //!
-//! `sets` holds the ReplicaSets of one plan, `rollout` does the arithmetic, `revision` names and numbers, `status`
-//! reports; `fallback` is a controller of its own, for Deployments that want to go back by themselves.
+//! `sets` holds the ReplicaSets of one plan, `rollout` computes replica counts, `revision` assigns names and revisions, and `status` writes
+//! the status. `fallback` is a separate controller for automatic rollback.
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
@@ -44,7 +44,6 @@ pub use rollback::RollbackController;
 
 pub(crate) const COMPONENT: &str = "deployment-controller";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeploymentController;
 
@@ -114,7 +113,7 @@ fn plan(world: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
     plan
 }
 
-/// Decides how many replicas each ReplicaSet shall have. Gives the new collision count if that changed.
+/// Computes each ReplicaSet's desired replicas. Returns the new collision count if it changed.
 fn advance(world: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Option<i32> {
     revision::sync(deployment, sets);
     let limits = rollout::Limits::of(deployment);
@@ -135,7 +134,7 @@ fn advance(world: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Op
     collisions
 }
 
-/// One step, and a report where the number of replicas changes, for each ReplicaSet that shall be different.
+/// Adds a step for each changed ReplicaSet, with an Event if its replica count changes.
 fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut Plan) {
     let limits = rollout::Limits::of(deployment);
     for set in sets.all() {

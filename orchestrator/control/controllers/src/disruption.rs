@@ -1,9 +1,9 @@
-//! The disruption controller: how many pods each PodDisruptionBudget can spare now.
+//! Disruption controller: computes the allowed disruptions of each PodDisruptionBudget (PDB).
 //!
-//! An eviction takes from that number itself, in the transaction that deletes its pod, and notes the pod in `disruptedPods`. Until
-//! the pod is seen going it counts as unhealthy, so that a controller that looks a little late gives nothing away twice.
+//! An eviction decrements that number in the transaction that deletes the pod, and adds the pod to `disruptedPods`. The pod counts as
+//! unhealthy until its deletion is observed, so a stale cache cannot grant the same disruption twice.
 //!
-//! Deliberately elsewhere: refusing evictions (`podium-api`), and keeping pods alive (nobody's: a budget only says no).
+//! Evictions are rejected in `podium-api`. A PDB only blocks evictions; it does not keep pods alive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,11 +31,10 @@ mod eviction_budget;
 
 pub(crate) use eviction_budget::{EvictionBlocker, EvictionBudget};
 
-/// A pod that was evicted and has not begun to go after so long stays; whatever kept it, it serves again.
+/// An evicted pod that is not terminating after this long counts as healthy again.
 const PATIENCE: Duration = Duration::from_secs(120);
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DisruptionController;
 
@@ -49,7 +48,7 @@ impl Controller for DisruptionController {
             return vec![(*change.key).clone()];
         }
         let namespace = &change.key.namespace;
-        // The status of a workload changes with each of its pods, and no budget goes by it.
+        // Ignore workload status, which changes with every pod and affects no budget.
         let [before, after] = [&change.before, &change.after].map(|side| {
             let object = side.as_ref()?;
             Some((object.view.replicas()?, object.uid(), &object.metadata.owners))
@@ -80,11 +79,11 @@ impl Controller for DisruptionController {
 
 type PodGroups<'a> = [(&'a Arc<PodClass>, &'a PodCounts)];
 
-/// What a budget asks for.
+/// The requirement of a PDB.
 struct BudgetRequirement {
-    /// Pods that there should be.
+    /// The expected number of pods.
     expected: i64,
-    /// Those of them that have to serve.
+    /// The number of pods that must be healthy.
     healthy: i64,
 }
 
@@ -123,7 +122,7 @@ fn plan(world: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
             let reason = if spare > 0 { "SufficientPods" } else { "InsufficientPods" };
             set_allowed(&mut after, spare > 0, reason, String::new(), now);
         }
-        // What cannot be counted allows nothing; the numbers stay as they were last known.
+        // If the pods cannot be counted, allow no disruption and keep the last known counts.
         Err(why) => {
             after.current_healthy = before.current_healthy;
             after.desired_healthy = before.desired_healthy;
@@ -138,7 +137,7 @@ fn plan(world: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
     plan
 }
 
-/// Pods that were evicted lately, and have not begun to go yet.
+/// Recently evicted pods that are not yet terminating.
 fn disrupted(
     world: &Cache,
     object: &Object,
@@ -188,7 +187,7 @@ fn demand(
     })
 }
 
-/// How many pods those who manage these want together. Pods that nobody manages are not made again, and count for none.
+/// The total desired replicas of the pods' controllers. Unmanaged pods are not recreated and do not count.
 fn replicas(world: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
     let mut wanted = BTreeMap::new();
     for (likeness, tally) in tallies {
@@ -202,7 +201,7 @@ fn replicas(world: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
     Ok(wanted.values().sum())
 }
 
-/// The workload that an object stands for, and how many pods it wants.
+/// The UID and desired replicas of the workload that an object belongs to.
 fn scale<'a>(world: &'a Cache, object: &'a Object) -> Option<(&'a str, i32)> {
     let owner = object.metadata.controller().and_then(|owner| world.by_uid(&owner.uid));
     let workload = owner.filter(|owner| Deployment::of(&owner.view).is_some()).unwrap_or(object);

@@ -1,4 +1,4 @@
-//! The loop around all controllers, as a state machine.
+//! Controller driver: the reconcile loop for all controllers as a sans-I/O state machine (the core of kube-controller-manager).
 //!
 //! ```text
 //!            Observed{events, through}                Run{calls}
@@ -10,41 +10,39 @@
 //!                                   linearizable read
 //! ```
 //!
-//! # What the surroundings promise
+//! # Requirements on the caller
 //!
-//! 1. A driver lives as long as one term of this node's leadership. It is made from a snapshot of the store taken after
-//!    the term began, gets every event after that snapshot in order, and is dropped when leadership is lost. No call of a
-//!    dropped driver is started, and none is forwarded to another leader: the store commits it in this term or never.
-//! 2. `Observed.through` is a revision of which every event has been handed over, in this batch or an earlier one.
-//! 3. Each [`Action::Run`] is answered by exactly one [`Input::Finished`] with one result per call, however long it takes.
-//!    A call is applied through the API as the user `system:controller:<controller>`, no earlier than the call it names in
-//!    [`Call::after`] has been done, and not at all (`Skipped`) if that one was not done.
-//! 4. `Unknown` is for a call that may or may not have been committed. An [`Action::Fence`] asks for a linearizable read made
-//!    after everything that is unknown has been decided; its revision is the answer.
-//! 5. [`Driver::next_wake`] is asked after every step, and [`Input::Woken`] is given then or later.
-//! 6. Beats that have come are handed over before anything else is. A driver that looks at its nodes without having heard what
-//!    they said takes the living for dead.
-//! 7. Each [`Action::Measure`] is answered by one [`Input::Measured`], and each [`Action::Inquire`] by one [`Input::Found`], within seconds.
-//! 8. [`Input::Waiting`] says when a run begins to wait for a server of others, and when that is over.
-//! 9. Each [`Action::Consult`] is answered by one [`Input::Consulted`], within the time-outs of its extenders.
+//! - A driver lives for one leadership term. It starts from a store snapshot taken after the term began, receives every later event in
+//!   order, and is dropped when leadership is lost. Calls of a dropped driver are not started, and no call is forwarded to another leader:
+//!   the store commits it in this term or never.
+//! - All events up to `Observed.through` have been delivered, in this batch or an earlier one.
+//! - Each [`Action::Run`] gets exactly one [`Input::Finished`], with one result per call, however long that takes. A call goes through the
+//!   API as the user `system:controller:<controller>`, after the call named in [`Call::after`] has succeeded; otherwise it is `Skipped`.
+//! - `Unknown` marks a call that may or may not have been committed. An [`Action::Fence`] requests the revision of a linearizable read made
+//!   after all unknown calls have been decided.
+//! - [`Driver::next_wake`] is queried after every step, and [`Input::Woken`] is delivered at that time or later.
+//! - Received heartbeats are delivered before any other input. Otherwise the health check would declare live nodes dead.
+//! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::Inquire`] one [`Input::Found`], within seconds.
+//! - [`Input::Waiting`] reports when a run starts and stops waiting for an external server.
+//! - Each [`Action::Consult`] gets one [`Input::Consulted`], within the extenders' timeouts.
 //!
-//! # What the driver promises
+//! # Guarantees
 //!
-//! - **The barrier.** A family of keys is planned one at a time, and only on a world whose revision has reached that of the
-//!   family's last own write. So no plan is repeated because its own result has not come back yet, and two controllers
-//!   that share a bound (a Deployment's surge) never both spend it.
-//! - A key whose steps did not all succeed is planned again after a delay that doubles from 5 ms to 60 s, events or not. It begins anew
-//!   when something was created: a Job that a quota holds to two pods is not held to two a minute.
-//! - Events are reported after what they are about has been done, and hold nothing up.
-//! - A key that nothing asked for and that has no wake time is not planned.
-//! - What may wait ([`Plan::may_wait`](crate::Plan::may_wait)) does, and is planned anew with all that has come since.
-//! - A step makes so many plans at most; if some are left, [`Driver::next_wake`] is at once. So whoever has more to say than events
-//!   (beats, answers) is heard in between, however much there is to do.
-//! - Keys are planned in the order in which they were asked for; in a long queue those go first that keep alive what runs. A key whose
-//!   plan goes through thousands of things rests after it, so it takes a small part of the leader's time however often it is asked for.
-//! - Who is behind says so ([`Backlog`]), and records no Events but warnings meanwhile.
+//! - **Write barrier.** The keys of a family (serialization group) are reconciled one at a time, and only once the cache has reached the
+//!   family's last write. A stale cache therefore never repeats a plan, and two controllers never both spend a shared limit such as a
+//!   Deployment's surge.
+//! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful create resets the
+//!   backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
+//! - Events are recorded after their step has succeeded, and block nothing.
+//! - A key is reconciled only when it is enqueued or its timer fires.
+//! - A deferrable plan ([`Plan::may_wait`](crate::Plan::may_wait)) is deferred, then recomputed with all changes since.
+//! - Each step computes a bounded number of plans. If more remain, [`Driver::next_wake`] is immediate, so heartbeats and responses are
+//!   handled in between under any load.
+//! - Keys are reconciled in FIFO order; in a long queue, availability-critical keys go first. A key that scans thousands of items is
+//!   rate-limited, so it takes only a small share of the leader's time.
+//! - An overloaded driver reports its [`Backlog`] and records only Warning Events.
 //! - A panic in the work for one object suspends only that work (`quarantine`).
-//! - The actions are a function of the inputs.
+//! - The actions are a deterministic function of the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,142 +75,135 @@ use quarantine::Quarantine;
 pub use backlog::Backlog;
 pub use work_queue::{TaskKey, WorkQueue};
 
-/// How many runs may be under way at once. Enough to fill a group commit of the store, little enough that a plan made now
-/// is carried out soon.
+/// Maximum concurrent runs: enough to fill a group commit of the store, few enough that a new plan is applied soon.
 const MOST_RUNS: usize = 64;
-/// So many that wait for a webhook are not counted. Each keeps its objects in memory meanwhile.
+/// Maximum runs waiting for a webhook that are exempt from the concurrency limit. Each keeps its objects in memory.
 const MOST_WAITING: usize = 512;
 
-/// The most plans, and about the most calls, that one step makes: some milliseconds of work.
+/// Maximum plans, and approximate maximum calls, per step: a few milliseconds of work.
 const MOST_PLANS: usize = 512;
 
-/// A plan that goes through so many things takes milliseconds.
+/// The scan size at which a plan takes milliseconds and its key is rate-limited.
 const BROAD: usize = 2_000;
-/// For each of them its key rests so long: some times what it has taken, and a twentieth of a second for ten thousand.
+/// Cooldown per scanned item: several times the scan's cost, or 50 ms for 10,000 items.
 const REST: Duration = Duration::from_micros(5);
 
-/// So many Events tell what one run has done to one object, as in Kubernetes. Nobody reads that the 400th pod was created too.
+/// Maximum Normal Events per run and object, as in Kubernetes.
 const MOST_TOLD: usize = 25;
 
-/// What may wait does so many times as long while the leader is behind: numbers on the move matter less than moving them.
+/// Multiplier for deferral times under overload, when making progress matters more than reporting it.
 const PATIENCE_BEHIND: u32 = 10;
 
-/// Names one [`Action::Run`] of a driver.
+/// Identifies one [`Action::Run`] of a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// What the surroundings tell the driver.
+/// An input to the driver.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Events of the store's watch, in order.
     Observed {
         /// The events; may be empty.
         events: Vec<ObjectEvent>,
-        /// All events up to this revision have now been handed over.
+        /// All events up to this revision have been delivered.
         through: u64,
     },
     /// A run has ended.
     Finished {
-        /// Which.
         run: RunId,
-        /// One for each of its calls.
+        /// One result per call.
         results: Vec<CallResult>,
     },
-    /// A run waits for a server of others, or does so no more. Meanwhile it takes no other's place: it gives the store nothing to do.
+    /// A run has started or stopped waiting for an external server. A waiting run frees its slot, since it puts no load on the store.
     Waiting {
-        /// Which.
         run: RunId,
-        /// Whether it does.
+        /// Whether the run is now waiting.
         waits: bool,
     },
-    /// The answer to [`Action::Fence`].
+    /// The response to [`Action::Fence`].
     Fenced {
-        /// Whose.
         run: RunId,
         /// The revision that was read.
         revision: u64,
     },
-    /// The answer to [`Action::Consult`].
+    /// The response to [`Action::Consult`].
     Consulted(ExtenderResponse),
-    /// A node says that it lives. This is noted and nothing else is done, so it costs next to nothing.
+    /// A node heartbeat. It is only recorded, so it is very cheap.
     Heard(Heartbeat),
-    /// The answer to [`Action::Measure`], without the nodes that gave none.
+    /// The response to [`Action::Measure`], omitting nodes that did not respond.
     Measured(Summaries),
-    /// The answer to [`Action::Inquire`].
+    /// The response to [`Action::Inquire`].
     Found(Box<MetricsResponse>),
-    /// The time of [`Driver::next_wake`] has come.
+    /// The timer from [`Driver::next_wake`] has fired.
     Woken,
 }
 
-/// How one call ended.
+/// The outcome of one API call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResult {
-    /// It has been committed, or there was nothing to change.
+    /// The call was committed or was a no-op.
     Done {
-        /// The revision that wrote it; for a call that changed nothing, the object's.
+        /// The revision of the write, or the object's revision for a no-op.
         revision: u64,
     },
-    /// The API refused it, whatever the reason (conflict, gone, exists, forbidden, invalid), and nothing was written.
+    /// The API server rejected the call (conflict, gone, exists, forbidden, invalid) and wrote nothing.
     Refused {
         /// The message of the API's Status.
         message: String,
     },
-    /// Of a Bind: some pods were refused, the others are bound.
+    /// A Bind in which some pods were rejected and the rest were bound.
     Partly {
-        /// The revision that bound the last of them; 0 if all were refused.
+        /// The revision of the last binding; 0 if all were rejected.
         revision: u64,
-        /// The places of those that were refused.
+        /// The indexes of the rejected pods.
         refused: BTreeSet<usize>,
     },
-    /// It may have been committed, or may yet be.
+    /// The call may have been committed, or may still be.
     Unknown,
     /// The API panicked. As with `Unknown`, the call may have been committed.
     Panicked(Panic),
-    /// It was not made, because the call it comes after was not done.
+    /// The call was not made because its prerequisite did not succeed.
     Skipped,
 }
 
-/// One call of the API.
+/// One API call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
-    /// What to do.
     pub step: Step,
-    /// Index of a call in the same run that has to be done before.
+    /// The index of a call in the same run that must succeed first.
     pub after: Option<usize>,
 }
 
-/// What the surroundings have to do.
+/// An effect that the driver's caller must perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Make these calls and answer with [`Input::Finished`].
     Run {
-        /// Its name in the answer.
+        /// The ID to return in the response.
         run: RunId,
-        /// Which controller asks.
+        /// The requesting controller.
         controller: &'static str,
-        /// What it is about.
+        /// The key being reconciled.
         key: ObjectKey,
-        /// The calls.
         calls: Vec<Call>,
     },
-    /// Ask extenders of the scheduler about a pod.
+    /// Query the scheduler extenders about a pod.
     Consult(ExtenderRequest),
-    /// Make these calls, which do not depend on each other; nobody waits for their outcome.
+    /// Make these independent calls, fire-and-forget.
     Report(Vec<Step>),
-    /// Answer with [`Input::Fenced`].
+    /// Perform a linearizable read and respond with [`Input::Fenced`].
     Fence {
-        /// Its name in the answer.
+        /// The ID to return in the response.
         run: RunId,
     },
-    /// Ask these nodes what their pods use.
+    /// Fetch pod resource usage from these nodes.
     Measure(BTreeSet<Arc<str>>),
-    /// Find out what an autoscaler has to know beside that.
+    /// Fetch an HPA's custom metrics and target scale.
     Inquire(Box<MetricsRequest>),
-    /// Tell the log: an object does not fit its kind, and typed controllers do not see it.
+    /// Log that an object failed to decode as its kind and is invisible to typed controllers.
     Unreadable {
-        /// The object.
         key: ObjectKey,
-        /// What does not fit.
+        /// The decoding error.
         reason: String,
     },
 }
@@ -220,7 +211,7 @@ pub enum Action {
 struct Run {
     task: TaskKey,
     verbs: Vec<Verb>,
-    /// What to tell when the step that it is about is done.
+    /// Events to record once their steps succeed.
     reports: Vec<Report>,
     revision: u64,
     outcome: Outcome,
@@ -234,23 +225,23 @@ enum Outcome {
     Panicked,
 }
 
-/// The loop around all controllers.
+/// The reconcile loop for all controllers.
 pub struct Driver {
     world: Cache,
     controllers: Vec<Box<dyn Controller>>,
     queue: WorkQueue,
     runs: BTreeMap<RunId, Run>,
-    /// Those of them that wait for a server of others.
+    /// The runs that are waiting for an external server.
     waiting: BTreeSet<RunId>,
     last_run: u64,
-    /// The last step has left plans to be made.
+    /// Whether the last step left keys unreconciled.
     interrupted: bool,
-    /// Who lives, if anybody is to judge that.
+    /// The node health monitor, if enabled.
     health: Option<NodeHealth>,
     meter: MetricsPoller,
     bulletin: BacklogPublisher,
     quarantine: Quarantine,
-    /// How many Events were left out.
+    /// The number of dropped Events.
     untold: u64,
 }
 
@@ -281,7 +272,7 @@ impl Driver {
         driver
     }
 
-    /// Judges from now on which nodes live.
+    /// Enables node health monitoring.
     #[must_use]
     pub fn judging(mut self, mut health: NodeHealth, now: Now) -> Self {
         health.set_eviction_delay(eviction_delay(&self.world));
@@ -294,31 +285,31 @@ impl Driver {
         self
     }
 
-    /// The table of those who are heard, if this driver judges.
+    /// The node health monitor, if enabled.
     #[must_use]
     pub fn health(&self) -> Option<&NodeHealth> {
         self.health.as_ref()
     }
 
-    /// What is known.
+    /// The controller cache.
     #[must_use]
     pub fn world(&self) -> &Cache {
         &self.world
     }
 
-    /// Whether the world is as the controllers want it: nothing is under way, waits, or backs off after a failure.
+    /// Whether the controllers have converged: nothing is running, queued or backing off.
     #[must_use]
     pub fn idle(&self) -> bool {
         self.runs.is_empty() && self.queue.idle()
     }
 
-    /// What waits, and for how long it has.
+    /// The size and age of the pending work.
     #[must_use]
     pub fn backlog(&self, now: Now) -> Backlog {
         Backlog::of(&self.world, &self.queue, self.untold, now)
     }
 
-    /// When to give [`Input::Woken`], on the monotonic clock.
+    /// The monotonic time at which to deliver [`Input::Woken`].
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
         if self.interrupted {
@@ -337,7 +328,7 @@ impl Driver {
         .min()
     }
 
-    /// Takes in what happened and says what to do now.
+    /// Processes one input and returns the actions to perform.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         self.queue.set_time(now.monotonic);
@@ -383,7 +374,7 @@ impl Driver {
         actions
     }
 
-    /// Judges the nodes, if it is time to.
+    /// Checks node health if a check is due.
     fn look(&mut self, now: Duration) {
         let Some(health) = &mut self.health else { return };
         if health.next_look().is_none_or(|at| now < at) {
@@ -401,7 +392,7 @@ impl Driver {
         }
     }
 
-    /// A node's judgement is another: whoever acts on it plans anew.
+    /// Stores a node's changed health and enqueues the affected keys.
     fn judged(&mut self, name: &str) {
         let judgement = self.health.as_ref().and_then(|health| health.judgement(name));
         self.world.judge(name, judgement);
@@ -560,7 +551,7 @@ impl Driver {
         }
     }
 
-    /// Has notices recorded as Events, as far as they are worth it.
+    /// Records Events, subject to the per-object and overload limits.
     fn tell<'a>(
         &mut self,
         notices: impl Iterator<Item = &'a EventRecord>,
@@ -594,7 +585,7 @@ impl Driver {
         let Some(run) = self.runs.remove(&id) else { return };
         self.waiting.remove(&id);
         match run.outcome {
-            // After a panic the quarantine has the back-off, which a change of the object ends.
+            // After a panic the quarantine handles the backoff, which ends when the object changes.
             Outcome::Done | Outcome::Panicked => {
                 self.queue.done(now.monotonic, &run.task, run.revision, run.wake_after);
             }
@@ -630,7 +621,7 @@ fn is_done(deed: StepRef, results: &[CallResult]) -> bool {
     }
 }
 
-/// The call that records a notice as an Event.
+/// The call that creates or updates an Event.
 fn record(world: &Cache, notice: &EventRecord, now: Now) -> Step {
     let known = world.object(&notice.key()).and_then(|object| {
         let count = Event::of(&object.view)?.count;
@@ -639,7 +630,7 @@ fn record(world: &Cache, notice: &EventRecord, now: Now) -> Step {
     notice.record(known.as_ref(), now)
 }
 
-/// Calls come after those before them on the same object.
+/// Orders each call after the previous call on the same object.
 fn in_order(steps: Vec<Step>) -> Vec<Call> {
     let mut last: BTreeMap<ObjectKey, usize> = BTreeMap::new();
     let call = |(index, step): (usize, Step)| {

@@ -1,13 +1,14 @@
-//! When a pod that ends is sent no new connections any more, so that it can be told to end.
+//! Endpoint draining: determines when a terminating pod no longer receives new connections and can be sent SIGTERM.
 //!
 //! ```text
-//!  a pod ends ──► its slices no longer offer it ──► the service tables of all living nodes are as new ──► SIGTERM
-//!                 since revision r: Offers          at r or later: Tables
+//!  pod terminates ──► EndpointSlices withdraw it ──► service tables of all live nodes ──► SIGTERM
+//!                     at revision r                  reach revision r or later
 //! ```
 //!
-//! The pod's node looks at [`PodEndpoints`]. Every node tells every voter how far its table is, and a voter keeps [`ProxyRevisions`] and tells
-//! those who wait: no node asks all others, and it does not matter who leads. Without a leader nothing takes the pod out of its
-//! slices; then its patience ends the wait, as it does if a node never answers. That, and how all this travels, is elsewhere.
+//! The pod's node tracks [`PodEndpoints`]. Every node reports its service table's revision to every voter, and each voter keeps
+//! [`ProxyRevisions`] and notifies waiting nodes. No node polls all others, and it does not matter which voter leads. Without a leader the
+//! slices are not updated; a timeout then ends the wait, as it does if a node never reports. The timeout and the transport are implemented
+//! elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -19,31 +20,31 @@ use crate::node_lifecycle::{condition, taint};
 use crate::planted_bugs::{Bug, active};
 use crate::selector::Labels;
 
-/// Whether a pod is sent new connections by Services.
+/// Whether Services route new connections to a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndpointState {
-    /// No Service has it.
+    /// No Service includes the pod.
     Absent,
-    /// It is, or may soon be.
+    /// The pod receives new connections, or soon may.
     Open,
-    /// Not by a table that is at this revision.
+    /// Service tables at this revision no longer route to the pod.
     Withdrawn(u64),
 }
 
-/// What the EndpointSlices of its namespace say of one pod that ends.
+/// The state of one terminating pod in its namespace's EndpointSlices.
 #[derive(Debug, Clone)]
 pub struct PodEndpoints {
     pod_uid: String,
     labels: Labels,
     is_deleted: bool,
-    /// Of each slice that has the pod, or had it: whether it offers it.
+    /// For each slice that lists or listed the pod, whether it still routes to it.
     slices: BTreeMap<String, bool>,
-    /// When the last of all slices changed. One that does not have the pod may have let it go by that change, before anybody looked.
+    /// The latest revision of any slice. A slice without the pod may have dropped it in that change, before tracking began.
     latest: u64,
 }
 
 impl PodEndpoints {
-    /// Of this pod, before any slice was seen.
+    /// Starts tracking a pod.
     #[must_use]
     pub fn new(pod: &Pod) -> Self {
         let metadata = &pod.metadata;
@@ -56,7 +57,7 @@ impl PodEndpoints {
         }
     }
 
-    /// Since this revision a slice has this value, or is gone (`None`).
+    /// Records a slice's value, or its deletion (`None`), at a revision.
     pub fn observe(&mut self, key: &str, revision: u64, value: Option<&[u8]>) {
         self.latest = self.latest.max(revision);
         let offers = value.and_then(|value| self.offers(value));
@@ -65,8 +66,8 @@ impl PodEndpoints {
         }
     }
 
-    /// What all of them add up to. The namespace's Services are looked at only if no slice has the pod: it may have become ready a
-    /// moment ago, and then the slice that offers it is still to come.
+    /// The combined state. Services are checked only if no slice lists the pod: it may have just become ready, with its slice still to be
+    /// written.
     #[must_use]
     pub fn verdict<'a>(&self, services: impl IntoIterator<Item = &'a [u8]>) -> EndpointState {
         if self.slices.values().any(|offers| *offers) {
@@ -88,9 +89,9 @@ impl PodEndpoints {
             && selects(&service, &self.labels)
     }
 
-    /// Whether a slice offers the pod; `None` if it does not have it.
+    /// Whether a slice routes to the pod; `None` if it does not list the pod.
     fn offers(&self, value: &[u8]) -> Option<bool> {
-        // There may be thousands of endpoints, and hundreds of pods that end together: most slices are not decoded.
+        // Skip decoding most slices: there may be thousands of endpoints and hundreds of terminating pods.
         if !std::str::from_utf8(value).ok()?.contains(&self.pod_uid) {
             return None;
         }
@@ -104,8 +105,8 @@ impl PodEndpoints {
         Some(endpoints.any(|endpoint| self.is_offered(endpoint)))
     }
 
-    /// A slice that does not know yet that the pod is deleted may still call it ready, whatever it says now. One that knows is done
-    /// with it, even where a Service asks for pods that are not ready.
+    /// Whether an endpoint may receive new connections. Until a deleted pod is marked terminating, it may still become ready. After that it
+    /// is withdrawn, even with `publishNotReadyAddresses`.
     fn is_offered(&self, endpoint: &Endpoint) -> bool {
         let Some(conditions) = &endpoint.conditions else { return true };
         let serves = conditions.ready != Some(false) && conditions.serving != Some(false);
@@ -113,24 +114,24 @@ impl PodEndpoints {
     }
 }
 
-/// How far the nodes' service tables are, as a voter hears it.
+/// A voter's record of each node's service table revision.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
-    /// How many tables that count are at each revision.
+    /// The number of live nodes' tables at each revision.
     counts: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct ProxyRevision {
-    /// Zero until the node has told.
+    /// Zero until the node has reported.
     revision: u64,
-    /// Its node is there, and is not taken for dead.
+    /// Whether the Node exists and is not considered dead.
     counts: bool,
 }
 
 impl ProxyRevisions {
-    /// A Node is there, has changed, or is gone (`None`).
+    /// Records an added, changed or deleted (`None`) Node.
     pub fn observe(&mut self, name: &str, node: Option<&Node>) {
         let counts = node.is_some_and(|node| !is_dead(node));
         self.change(name, |table| table.counts = counts);
@@ -139,13 +140,12 @@ impl ProxyRevisions {
         }
     }
 
-    /// A node's table holds what the store does at this revision. It may be older than what was told before: the node has started
-    /// anew.
+    /// Records a node's table revision. It may decrease after the node restarts.
     pub fn told(&mut self, name: &str, revision: u64) {
         self.change(name, |table| table.revision = revision);
     }
 
-    /// The revision that all living nodes have, or a later one.
+    /// The minimum table revision of all live nodes.
     #[must_use]
     pub fn everywhere(&self) -> u64 {
         let found = match active(Bug::FirstTableSpeaksForAll) {
@@ -174,7 +174,7 @@ impl ProxyRevisions {
     }
 }
 
-/// Whether the leader has given the node up, and has not heard it since.
+/// Whether the leader declared the node dead and has received no heartbeat since.
 #[must_use]
 pub fn is_dead(node: &Node) -> bool {
     condition::is(node, "Ready", "Unknown")
@@ -219,11 +219,11 @@ mod tests {
     }
 
     #[test]
-    fn pod_that_no_service_has_is_not_waited_for() {
+    fn pod_outside_all_services_is_not_drained() {
         assert_eq!(verdict(offers(true), &[]), EndpointState::Absent);
         let another = slice("another", json!({"ready": true}));
         assert_eq!(verdict(offers(true), &[(7, another)]), EndpointState::Absent);
-        // A name that happens to hold the uid is no endpoint.
+        // A name that merely contains the UID is not an endpoint.
         let named = json!({"metadata": {"name": POD}, "addressType": "IPv4"}).to_string();
         assert_eq!(verdict(offers(true), &[(7, named.into_bytes())]), EndpointState::Absent);
         assert_eq!(offers(true).verdict([&*service("db")]), EndpointState::Absent);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_pod_is_withdrawn_when_the_last_slice_knows_that_it_is() {
+    fn deleted_pod_is_withdrawn_once_all_slices_mark_it_terminating() {
         let ready = || slice(POD, json!({"ready": true, "serving": true, "terminating": false}));
         let unready =
             || slice(POD, json!({"ready": false, "serving": false, "terminating": false}));
@@ -251,13 +251,13 @@ mod tests {
         ] {
             assert_eq!(verdict(offers(true), &slices), expected, "{slices:?}");
         }
-        // One that ends with its node has said that it is not ready, and will not be again.
+        // A pod that stops with its node reports not ready and never becomes ready again.
         assert_eq!(verdict(offers(false), &[(7, ready())]), EndpointState::Open);
         assert_eq!(verdict(offers(false), &[(7, unready())]), EndpointState::Withdrawn(7));
     }
 
     #[test]
-    fn slice_that_is_gone_or_lets_the_pod_go_is_waited_for() {
+    fn drain_waits_for_slice_deletion_or_endpoint_removal() {
         let ready = slice(POD, json!({"ready": true}));
         for gone in [None, Some(&*slice("another", json!({})))] {
             let mut offers = offers(true);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn slice_that_let_the_pod_go_before_anybody_looked_is_waited_for() {
+    fn drain_waits_for_removal_that_preceded_tracking() {
         let ending = slice(POD, json!({"ready": false, "terminating": true}));
         let without = slice("another", json!({}));
         assert_eq!(
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn everywhere_is_where_the_last_living_node_is() {
+    fn cluster_revision_is_minimum_over_live_nodes() {
         let mut tables = ProxyRevisions::default();
         assert_eq!(tables.everywhere(), 0, "nobody is known yet");
         for (name, revision) in [("n1", 12), ("n2", 11), ("n3", 12)] {
@@ -307,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn only_who_is_given_up_is_not_waited_for() {
+    fn drain_skips_only_dead_nodes() {
         for (ready, taint, counts) in [
             ("True", None, true),
             ("False", None, true),
-            // Most were silent: it may be the leader that is deaf.
+            // Most nodes were silent, so the fault may be the leader's.
             ("Unknown", Some("NoSchedule"), true),
             ("Unknown", Some("NoExecute"), false),
-            // It is heard again, and its pods may have clients.
+            // The node has recovered, and its pods may have clients.
             ("True", Some("NoExecute"), true),
         ] {
             let mut tables = ProxyRevisions::default();
@@ -328,7 +328,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counting_comes_to_what_looking_at_all_does(
+        fn incremental_minimum_matches_full_scan(
             steps in prop::collection::vec((0_u8..5, prop::option::of(0_u64..6), any::<bool>()), 0..60),
         ) {
             let mut tables = ProxyRevisions::default();

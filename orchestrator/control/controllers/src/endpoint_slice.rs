@@ -1,11 +1,10 @@
-//! The EndpointSlice controller: which pods stand behind a Service.
+//! EndpointSlice controller: tracks the pods that back each Service.
 //!
-//! A pod that the Service selects, that has an address and has not finished is an endpoint. Terminating pods stay listed, as not
-//! ready, until they are gone: that is how every node learns to stop sending them new connections. A Service without selector
-//! is its owner's own business.
+//! Every selected pod that has an IP and has not finished is an endpoint. Terminating pods stay listed as not ready until they are gone,
+//! which tells every node to stop sending them new connections. Services without a selector are not managed.
 //!
-//! Endpoints whose ports differ (a named port may be another number in another pod) are in different slices. [`packing`] puts
-//! them into slices of at most [`packing::MOST`] with the fewest writes.
+//! Endpoints with different ports (a named port may resolve differently per pod) go into different slices. [`packing`] distributes them
+//! into slices of at most [`packing::MOST`] with the fewest writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,10 +29,9 @@ use backend::Backend;
 
 const NAME: &str = "endpointslice-controller";
 
-/// What a slice's endpoints have in common: family of addresses, and ports.
+/// The address family and ports shared by a slice's endpoints.
 pub(crate) type SliceShape = (String, Vec<EndpointPort>);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EndpointSliceController;
 
@@ -80,7 +78,7 @@ pub(crate) fn service_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, namespace, name)
 }
 
-/// How many endpoints the slices of a Service have.
+/// The total number of endpoints in a Service's slices.
 pub(crate) fn listed(world: &Cache, service: &ObjectKey) -> usize {
     let slices = world.slices_of(&service.namespace, &service.name);
     let slices = slices.filter_map(|slice| EndpointSlice::of(&slice.view));
@@ -112,7 +110,7 @@ pub(crate) fn selects(service: &Service, labels: &Labels) -> bool {
     selector.is_some_and(|selector| !selector.is_empty() && includes(Some(labels), selector))
 }
 
-/// Whether something changed that an endpoint is made of.
+/// Whether a pod change affects its endpoint.
 fn pod_changed(change: &Change) -> bool {
     let (Some(before), Some(after)) = (change.before::<Pod>(), change.after::<Pod>()) else {
         return true;
@@ -169,7 +167,7 @@ fn plan(world: &Cache, object: &Object, service: &Service) -> Plan {
     Plan::of(packing::pack(world, object, service, wanted.into_values()))
 }
 
-/// An order on shapes: ports have none of their own.
+/// A sortable form of a slice's family and ports; the port type has no ordering.
 pub(crate) type ShapeKey =
     (String, Vec<(Option<String>, Option<String>, Option<i32>, Option<String>)>);
 
@@ -180,7 +178,7 @@ pub(crate) fn shape_key((family, ports): &SliceShape) -> ShapeKey {
     (family.clone(), ports.iter().map(port).collect())
 }
 
-/// `IPv4`, `IPv6`: what the Service asks for, or the family of its own address.
+/// The Service's `ipFamilies`, or else the family of its cluster IP.
 pub(crate) fn families(service: &Service) -> Vec<String> {
     let spec = service.spec.as_ref();
     let asked = spec.and_then(|spec| spec.ip_families.clone()).unwrap_or_default();
@@ -196,7 +194,7 @@ fn is_of(address: &str, family: &str) -> bool {
     address.contains(':') == (family == "IPv6")
 }
 
-/// The Service's ports as this pod has them; a named port that the pod does not have is left out.
+/// Resolves the Service's ports for a pod, omitting named ports that the pod lacks.
 fn ports(service: &Service, pod: &Spec) -> Vec<EndpointPort> {
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
     let mut ports: Vec<EndpointPort> = ports

@@ -1,12 +1,12 @@
-//! Endpoints, for those who do not read slices: the two forms of what stands behind a Service follow each other.
+//! Endpoints controller and EndpointSlice mirroring: keeps legacy Endpoints and EndpointSlices in sync.
 //!
 //! ```text
 //!   Service with a selector      pods ──► EndpointSlices ──► Endpoints       [`EndpointsController`]
 //!   Service without a selector   a user's Endpoints ──► EndpointSlices       [`MirrorController`]
 //! ```
 //!
-//! Nodes and names go by slices alone, so nothing waits for an Endpoints. What is wanted is read from the slices: they change less
-//! often than pods do.
+//! Service proxying and DNS use only slices, so nothing waits for an Endpoints object. Endpoints are derived from slices, which change less
+//! often than pods.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,15 +33,14 @@ pub use mirror::MirrorController;
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const US: &str = "endpoint-controller";
-/// What an Endpoints says that does not name all addresses.
+/// The annotation on a truncated Endpoints object.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const TRUNCATED: &str = "truncated";
-/// The most addresses of an Endpoints, which is written whole for each that changes.
+/// Maximum addresses per Endpoints object, which is rewritten in full on every change.
 const MOST_ADDRESSES: usize = 1000;
-/// How long one that has more addresses than a slice may stay unwritten: a rollout of a thousand pods writes it once a second.
+/// Write delay for Endpoints larger than one slice: a rollout of 1,000 pods writes once per second.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EndpointsController;
 
@@ -84,7 +83,7 @@ impl Controller for EndpointsController {
     }
 }
 
-/// Whether it is controllers who say what stands behind a Service.
+/// Whether a Service's endpoints are managed by controllers.
 fn selects_pods(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         let selector = spec.selector.as_ref();
@@ -92,7 +91,7 @@ fn selects_pods(service: &Service) -> bool {
     })
 }
 
-/// Makes the Endpoints of a Service say what its slices do.
+/// Updates a Service's Endpoints to match its slices.
 fn follow(
     world: &Cache,
     object: &Object,
@@ -142,7 +141,7 @@ fn count(subset: &EndpointSubset) -> usize {
     [&subset.addresses, &subset.not_ready_addresses].into_iter().flatten().map(Vec::len).sum()
 }
 
-/// The Service's own labels, and who made it.
+/// The Service's labels plus the managed-by and headless labels.
 fn labels(service: &Service) -> Labels {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
@@ -153,7 +152,7 @@ fn labels(service: &Service) -> Labels {
     labels
 }
 
-/// Of each port: name, protocol and number.
+/// The name, protocol and number of each port.
 type Ports = Vec<(Option<String>, Option<String>, Option<i32>)>;
 
 /// Addresses that have the same ports.
@@ -164,7 +163,7 @@ struct Group<'a> {
     not_ready: LowestAddresses<'a>,
 }
 
-/// The lowest addresses of a list: as many as can stay, and one to show that not all can. Of thousands, the others are never copied.
+/// The lowest addresses of a list, up to the limit plus one to detect truncation. The rest are never copied.
 #[derive(Default)]
 struct LowestAddresses<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
 
@@ -186,7 +185,7 @@ impl<'a> LowestAddresses<'a> {
     }
 }
 
-/// What the slices of a Service say in the family of its first address.
+/// Builds subsets from the Service's slices of its primary IP family.
 fn subsets(world: &Cache, object: &Object, service: &Service) -> Vec<EndpointSubset> {
     let family = families(service).into_iter().next().unwrap_or_default();
     let mut groups: BTreeMap<Ports, Group<'_>> = BTreeMap::new();
@@ -235,7 +234,7 @@ fn address(ip: &str, endpoint: &Endpoint) -> EndpointAddress {
     }
 }
 
-/// Leaves as many addresses as one object may have, those first that are ready; whether any had to go.
+/// Truncates to the address limit, preferring ready addresses. Returns whether any were dropped.
 fn cut(subsets: &mut Vec<EndpointSubset>) -> bool {
     let all: usize = subsets.iter().map(count).sum();
     if all <= MOST_ADDRESSES {
@@ -261,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_thousands_the_lowest_are_kept_and_one_more() {
+    fn lowest_addresses_are_kept_up_to_limit_plus_one() {
         let ip = |number: u32| std::net::Ipv4Addr::from_bits(number).to_string();
         let all: Vec<String> = (0..6_000).map(|number| ip(number * 7 % 3_000)).collect();
         let (endpoint, mut lowest) = (Endpoint::default(), LowestAddresses::default());
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_ready_stay_when_there_are_too_many() {
+    fn truncation_keeps_ready_addresses() {
         let some = |count: usize| Some(vec![EndpointAddress::default(); count]);
         let subset = |ready, not_ready| EndpointSubset {
             addresses: some(ready).filter(|it| !it.is_empty()),

@@ -1,10 +1,10 @@
-//! Removal of events that are too old to matter.
+//! Event garbage collector (the counterpart of kube-apiserver's `--event-ttl`).
 //!
-//! There may be a million of them, so they have one key together: the world knows which has not occurred for the longest time, and a
-//! plan looks at those that are due, and at the next one for when to look again.
+//! There may be a million Events, so they share one key. The cache orders them by last occurrence; a plan visits the expired ones, plus the
+//! next to set its timer.
 //!
-//! What an event says of its time is not ahead of the server that took it. So one that is ahead by more than events are kept was taken
-//! by a server whose clock was wrong, and would stay until its time comes.
+//! An Event's timestamp is never ahead of the clock of the server that accepted it. An Event more than one TTL in the future therefore came
+//! from a wrong clock, and is deleted too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,12 @@ use crate::object::{Event, Object, Typed};
 use crate::plan::Plan;
 use crate::pod::elapsed;
 
-/// The most events that one plan removes: an hour's worth of a busy cluster must not keep the store from all else.
+/// Maximum deletions per plan, so that an hour of a busy cluster's Events cannot monopolize the store.
 const BURST: usize = 500;
 
-/// See the module.
 #[derive(Debug, Clone, Copy)]
 pub struct EventCollector {
-    /// How long after its last occurrence an event is kept.
+    /// The retention of an Event after its last occurrence.
     pub ttl: Duration,
 }
 
@@ -82,7 +81,7 @@ mod tests {
     use crate::ObjectEvent;
 
     #[test]
-    fn events_go_when_they_are_old_and_when_they_are_from_far_ahead() {
+    fn expired_and_far_future_events_are_deleted() {
         let mut world = Cache::new();
         let events = [
             ("old", "2026-11-21T08:59:00Z"),

@@ -1,4 +1,5 @@
-//! FlowSchemas say whether their priority level is there; and the schemas and levels that every cluster has come back when they are deleted.
+//! API Priority and Fairness controller: sets each FlowSchema's `Dangling` condition, and recreates deleted built-in FlowSchemas and
+//! priority levels.
 
 use podium_types::k8s::api::flowcontrol::v1::{FlowSchema, FlowSchemaCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -14,7 +15,6 @@ use crate::object::Object;
 use crate::plan::Plan;
 use crate::workload::status;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FlowController;
 
@@ -52,7 +52,7 @@ fn level_of(schema: &FlowSchema) -> ObjectKey {
     ObjectKey::new(PRIORITY_LEVELS, "", schema.spec.priority_level_configuration.name.as_str())
 }
 
-/// Says in the condition `Dangling` how it is, if it does not say so yet.
+/// Updates the `Dangling` condition if it is out of date.
 fn tell(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option<Step> {
     let level = level_of(schema);
     let (status, reason, verb) = match world.object(&level) {
@@ -67,7 +67,10 @@ fn tell(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option
         type_: DANGLING.to_owned(),
         status: Some(status.to_owned()),
         reason: Some(reason.to_owned()),
-        message: Some(format!("its PriorityLevelConfiguration {:?} {verb} there", level.name)),
+        message: Some(format!(
+            "the referenced PriorityLevelConfiguration {:?} {verb} present",
+            level.name
+        )),
         last_transition_time: Some(since.unwrap_or(Time(now.wall))),
     };
     if before == [&own] {

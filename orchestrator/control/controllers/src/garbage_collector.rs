@@ -1,7 +1,7 @@
-//! The garbage collector: what happens to an object when its owners go.
+//! Garbage collector: cascading deletion through `ownerReferences`, as in kube-controller-manager.
 //!
-//! Each object is looked at by itself. Its owners are *solid* (there, and not waiting for it), *waiting* (being deleted in the
-//! foreground) or *gone* (no object with that uid where the reference can point). It keeps its life to one solid owner:
+//! Each object is reconciled independently. Each of its owners is *solid* (exists and is not waiting for it), *waiting* (in foreground
+//! deletion) or *gone* (no object with that UID in the reference's scope). One solid owner keeps the object alive:
 //!
 //! ```text
 //!   some solid ───────────────────────► references to the others are taken away
@@ -11,11 +11,10 @@
 //!   being deleted, foreground ────────► when no blocking dependent is left, the finalizer is taken away
 //! ```
 //!
-//! Objects that own each other in a circle would wait for each other for ever. Where all of them wait, nobody has to.
+//! An ownership cycle would deadlock foreground deletion, so a cycle in which every object is waiting is released.
 //!
-//! The world holds every object, so a uid that it does not know is gone: a dependent that is visible was written after its
-//! owner. All resources count, also those that nothing else here knows. Only what another API server keeps is not in the world: such
-//! an owner is taken for solid while that server is registered.
+//! The controller cache holds every object of every resource, and a dependent is written after its owner, so an unknown UID means that the
+//! owner is gone. Only objects of aggregated API servers are not cached: such an owner counts as solid while its APIService is registered.
 
 use std::collections::BTreeSet;
 
@@ -30,12 +29,12 @@ use crate::object::{Object, OwnerReference};
 use crate::plan::Plan;
 use crate::workload::ownership::replace_references;
 
-/// The finalizer of a deletion in the foreground.
+/// The finalizer for foreground deletion.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// The finalizer of a deletion that leaves the dependents.
+/// The finalizer for a deletion that orphans the dependents.
 pub const ORPHAN: &str = "orphan";
 
-/// See the module.
+/// The garbage collector.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GarbageCollector;
 
@@ -83,13 +82,13 @@ impl Controller for GarbageCollector {
     }
 }
 
-/// What of an object matters here. Most changes are of its status, and leave it alone.
+/// The fields relevant to garbage collection. Most changes touch only the status and are skipped.
 fn stakes(object: &Object) -> (&str, &[OwnerReference], &[String], bool) {
     let metadata = &object.metadata;
     (object.uid(), &metadata.owners, &metadata.finalizers, metadata.terminating)
 }
 
-/// Whether there may be something to do about an object. Of most there is not: all their owners are there.
+/// Whether an object may need garbage collection. Most do not, because all their owners exist.
 fn concerns(world: &Cache, object: &Object) -> bool {
     let metadata = &object.metadata;
     if object.terminating() {
@@ -104,19 +103,19 @@ fn waits(object: &Object) -> bool {
     object.terminating() && object.metadata.has_finalizer(FOREGROUND)
 }
 
-/// What its dependents' lives depend on: whether it is there, is being deleted, and in the foreground.
+/// The owner state that affects dependents: existence, deletion, and foreground deletion.
 fn upholds(object: Option<&Object>) -> Option<(bool, bool)> {
     object.map(|object| (object.terminating(), waits(object)))
 }
 
-/// The object that a reference of `object` points to. Namespaced owners are in the namespace of what they own.
+/// Resolves an owner reference of `object`. A namespaced owner must be in its dependent's namespace.
 fn owner<'a>(world: &'a Cache, object: &Object, reference: &OwnerReference) -> Option<&'a Object> {
     let owner = world.by_uid(&reference.uid)?;
     let reachable = owner.key.namespace.is_empty() || owner.key.namespace == object.key.namespace;
     reachable.then_some(owner)
 }
 
-/// Whether a reference is to an object of another API server.
+/// Whether a reference points to an object of an aggregated API server.
 fn is_kept_elsewhere(world: &Cache, reference: &OwnerReference) -> bool {
     let Some((group, version)) = reference.api_version.split_once('/') else { return false };
     let registered = world.get::<APIService>(&api_service::key(group, version));
@@ -160,7 +159,7 @@ fn collect(world: &Cache, object: &Object) -> Vec<Step> {
     }]
 }
 
-/// Takes the references of all dependents away; the finalizer follows when none is left.
+/// Removes the owner reference from all dependents, then the finalizer once none is left.
 fn orphan(world: &Cache, object: &Object) -> Vec<Step> {
     let steps: Vec<Step> = world
         .dependents(object.uid())
@@ -180,7 +179,7 @@ fn finish_foreground(world: &Cache, object: &Object) -> Vec<Step> {
     vec![remove_finalizer(object, FOREGROUND)]
 }
 
-/// The dependents that have to go before an object that is being deleted in the foreground.
+/// The dependents that block an object's foreground deletion.
 fn blocking<'a>(world: &'a Cache, object: &'a Object) -> impl Iterator<Item = &'a Object> {
     let blocks = |dependent: &&Object| {
         let references = dependent.metadata.owners.iter();
@@ -191,7 +190,7 @@ fn blocking<'a>(world: &'a Cache, object: &'a Object) -> impl Iterator<Item = &'
     world.dependents(object.uid()).filter(blocks)
 }
 
-/// Whether an object is in a circle, and neither in the circle nor below it is anything that can go first.
+/// Whether an object is in an ownership cycle, with nothing in or below the cycle that can be deleted first.
 fn waits_for_itself(world: &Cache, object: &Object) -> bool {
     let (mut seen, mut ahead) = (BTreeSet::new(), vec![object]);
     while let Some(next) = ahead.pop() {

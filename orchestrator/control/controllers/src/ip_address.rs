@@ -1,7 +1,7 @@
-//! IPAddresses: each cluster address of a Service has one.
+//! IPAddress repair controller: ensures that each Service cluster IP has an IPAddress object.
 //!
-//! The API writes them together, so there is nothing to do here, unless somebody deletes an IPAddress, or a server of an earlier
-//! version, which knows none, has made or deleted a Service.
+//! The API server writes both together. Repair is needed only if an IPAddress is deleted, or an older server without IPAddress support
+//! creates or deletes a Service.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,6 @@ use crate::endpoint_slice::packing;
 use crate::object::Typed;
 use crate::plan::Plan;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressController;
 
@@ -83,7 +82,7 @@ fn service_of(address: &IPAddress) -> Option<ObjectKey> {
     is_service.then(|| ObjectKey::new(Service::RESOURCE, namespace, parent.name.clone()))
 }
 
-/// The addresses that a Service has for itself.
+/// A Service's cluster IPs.
 pub(crate) fn addresses(service: &Service) -> Vec<IpAddr> {
     let addresses = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
     addresses.filter_map(|address| address.parse().ok()).collect()

@@ -1,19 +1,19 @@
-//! The Job controller: pods until enough have ended well, or too many badly.
+//! Job controller: runs pods until enough have succeeded or too many have failed, and applies `ttlSecondsAfterFinished`.
 //!
 //! ```text
 //!   suspended ◄──► running ──► SuccessCriteriaMet ──► Complete ──┐ ttlSecondsAfterFinished
 //!                     └──────► FailureTarget ───────► Failed ────┴──────────► deleted
-//!                              what still runs is ended
+//!                              (remaining pods are terminated)
 //! ```
 //!
 //! # Invariants
 //!
-//! - Every pod that ends is counted once, whoever deletes it and whenever the leader changes (`ledger`).
-//! - Pods that have succeeded and pods that run are never more than `completions`, and no index has two that run.
-//! - Nothing is done about a verdict before it is stored, and then it stands.
+//! - Every finished pod is counted exactly once, despite deletions and leader changes (`ledger`).
+//! - Succeeded plus running pods never exceed `completions`, and no index has two running pods.
+//! - The Job's result is persisted before it is acted on, and is then final.
 //!
-//! `outcome` says what the end of one pod means, `verdict` what all of them mean for the Job, `staff` which pods come and go, and
-//! `release` lets go of pods whose Job does not count any more.
+//! `outcome` classifies a finished pod, `verdict` determines the Job's result, `staff` creates and deletes pods, and `release` removes
+//! finalizers from pods that no Job tracks.
 
 mod completion;
 mod failure_policy;
@@ -44,14 +44,13 @@ use pod_tracking::PodTracker;
 pub use finalizer::JobPodRelease;
 
 const COMPONENT: &str = "job-controller";
-/// The `managedBy` of Jobs that are ours, if they have one.
+/// The `managedBy` value that selects this controller.
 const MANAGER: &str = "kubernetes.io/job-controller";
-/// The condition of a Job that has ended well.
+/// The condition type of a successful Job.
 pub(crate) const COMPLETE: &str = "Complete";
 const FAILED: &str = "Failed";
 const SUSPENDED: &str = "Suspended";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct JobController;
 
@@ -114,7 +113,7 @@ impl Controller for JobController {
     }
 }
 
-/// The condition by which a Job has ended, if it has.
+/// A Job's terminal condition, if it has finished.
 pub(crate) fn end_of(job: &Job) -> Option<&JobCondition> {
     [COMPLETE, FAILED].into_iter().find_map(|kind| holding(job.status.as_ref()?, kind))
 }
@@ -134,7 +133,7 @@ fn expire(object: &Object, spec: &JobSpec, end: &JobCondition, now: Now) -> Plan
     }
 }
 
-/// A Job that has not ended, as one plan finds it.
+/// The state of an unfinished Job during one reconcile.
 struct JobSync<'a> {
     world: &'a Cache,
     workload: Workload<'a>,
@@ -180,7 +179,7 @@ impl JobSync<'_> {
         self.spec.suspend == Some(true)
     }
 
-    /// Nothing runs any more. What is left on a dead machine holds up no Job that has replaced it.
+    /// Whether no pod is running. Already replaced pods on a dead node do not block the Job.
     fn is_quiet(&self) -> bool {
         let is_lost =
             |pod: &Pod| self.world.node(&pod.node).is_some_and(|node| taint::is_dead(node));
@@ -188,7 +187,7 @@ impl JobSync<'_> {
         self.active().next().is_none() && ending.all(|it| it.outcome.is_some() && is_lost(it.pod))
     }
 
-    /// The time of a Job counts from its start, and anew when it is resumed.
+    /// Maintains `startTime`, which resets on resume, and the `Suspended` condition.
     fn keep_time(&self, status: &mut JobStatus) -> Option<EventRecord> {
         let suspended = self.is_suspended();
         let start = status.start_time.take().unwrap_or(Time(self.now.wall));

@@ -1,9 +1,8 @@
-//! Who leads, for people and their tools: the Lease `kube-system/podium-leader`.
+//! Informational Lease `kube-system/podium-leader`, which shows users and tools the current leader.
 //!
-//! Nothing in Podium decides by it. The store knows its leader, and what a leader writes carries its term; this is how the
-//! others get to know. So it is written when another machine leads than before, and never renewed: to renew it every few
-//! seconds, as Kubernetes does, would keep the disks of a cluster busy that has nothing to do. For the same reason it has no
-//! duration: it is held until another holds it, also by a leader that has died and has no successor yet.
+//! It is not used for leader election: the store elects its leader, and each write carries the leader's term. The Lease is written only
+//! when the leader changes. Renewing it every few seconds, as Kubernetes does, would keep an idle cluster's disks busy. It therefore has no
+//! duration, and names a dead leader until a successor takes over.
 
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::{Now, ObjectKey, Step, namespace};
@@ -14,13 +13,13 @@ use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 
-/// What it is called.
+/// The name of the Lease.
 pub const NAME: &str = podium_types::kinds::coordination::lease::LEADER;
 
-/// See the module.
+/// The controller that maintains the leader Lease.
 #[derive(Debug, Clone, Default)]
 pub struct LeaderLease {
-    /// The node that leads; empty for none, and then the Lease stays as it is.
+    /// The leader's node name. If it is empty, the Lease is left unchanged.
     pub holder: String,
 }
 

@@ -1,23 +1,22 @@
-//! Every decision of the orchestrator, as pure functions of state and time.
+//! Controllers and scheduler (the counterparts of kube-controller-manager and kube-scheduler), as pure functions of state and time.
 //!
-//! # The pieces
+//! # Components
 //!
-//! - [`Cache`] is what is known: every object of the API, typed and indexed, built from the store's watch stream alone; and the
-//!   books that follow from it, so that a plan costs what has changed and not what there is.
-//! - A [`Controller`] turns the part of the world that one key names into a [`Plan`]: a list of [`Step`]s, each one call
-//!   of the API, and the time at which to look again if nothing happens before.
-//! - [`driver::Driver`] is the generic loop around all controllers as a state machine: events and outcomes in, actions
-//!   out. The node daemon and the simulator do what its actions say, and nothing else; so both run the same loop.
+//! - [`Cache`] is the controller cache (informer store): every API object, typed and indexed, built only from the store's watch stream.
+//!   Incremental aggregates make a reconcile's cost proportional to the change, not to cluster size.
+//! - A [`Controller`] reconciles one key into a [`Plan`]: a list of [`Step`]s, each one API call, and a requeue delay.
+//! - [`driver::Driver`] is the reconcile loop as a state machine: events and results in, actions out. The node daemon and the simulator
+//!   only execute its actions, so both run the same loop.
 //!
-//! Deliberately elsewhere: watching, calling the API, clocks, randomness, tasks, logging. Nothing in this crate reads a
-//! clock, starts a thread, iterates in an order that is not a function of its input, or fails.
+//! Watches, API calls, clocks, randomness, tasks and logging are deliberately elsewhere. Nothing in this crate reads a clock, starts a
+//! thread, iterates in a nondeterministic order, or fails.
 //!
 //! # Invariants
 //!
-//! - A plan is a function of `(World, key, Now)`. Planning again after a plan has been applied gives an empty plan.
-//! - No step can do harm if it is applied late: it creates an object under a name that tells the decision it came from,
-//!   or it carries the uid, and where the decision was about contents the resourceVersion, of what it was decided on.
-//! - A family of keys (see [`Controller::family`]) is never planned on a world that lacks one of the family's own writes.
+//! - A plan is a function of `(World, key, Now)`. Reconciling again after a plan has been applied gives an empty plan.
+//! - A step is safe to apply late. It either creates an object under a name derived from the decision, or has a UID precondition, plus a
+//!   resourceVersion precondition if the decision depended on the contents.
+//! - A family of keys (see [`Controller::family`]) is never reconciled against a cache that lacks one of the family's own writes.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

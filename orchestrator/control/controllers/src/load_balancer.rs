@@ -1,4 +1,5 @@
-//! Load balancers without a product: addresses of pools are given to Services and to the API, and nodes are chosen to announce them.
+//! Built-in load balancer controllers (comparable to MetalLB): allocate pool addresses to LoadBalancer Services and the API server, and
+//! choose the nodes that announce them.
 //!
 //! ```text
 //!  AddressPool ─┐  Giver                       Announcers
@@ -9,9 +10,9 @@
 //!
 //! # Invariants
 //!
-//! - An address is given once: its Announcement is made before a Service shows it, and deleted when none does any more.
-//! - An address stays while its pool has it and its Service asks for no other. Selectors of a pool count when it is given.
-//! - A Service that no pool is for is not written to: it may be a cloud's.
+//! - An address has one holder: its Announcement is created before it appears in a Service's status, and deleted once no status lists it.
+//! - A Service keeps its address while the pool contains it and the Service requests no other. Pool selectors apply only at allocation.
+//! - A Service that matches no pool is never written to, because a cloud load balancer may manage it.
 
 mod allocator;
 mod announcers;
@@ -36,7 +37,7 @@ pub use status::PoolStatusController;
 
 const COMPONENT: &str = "balancer";
 
-/// The pool that has an address, with its name. Of two that were made at the same moment, the first.
+/// Returns the pool that contains an address, with its name. If concurrently created pools overlap, the first wins.
 fn pool_of(world: &Cache, address: IpAddr) -> Option<(&str, &AddressPool)> {
     let mut pools = world.all::<AddressPool>();
     pools.find(|(_, pool)| pool.spec.contains(address)).map(|(key, pool)| (&*key.name, &**pool))
@@ -46,7 +47,7 @@ fn key_of(service: &AnnouncedService) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, service.namespace.clone(), service.name.clone())
 }
 
-/// What is given to a Service of this name; to the API for `None`.
+/// Returns the Announcements allocated to a Service of this name, or to the API server for `None`.
 fn given_to<'a>(
     world: &'a Cache,
     service: Option<&'a ObjectKey>,
@@ -61,7 +62,7 @@ fn keys<T: Typed + 'static>(world: &Cache) -> Vec<ObjectKey> {
     world.all::<T>().map(|(key, _)| (**key).clone()).collect()
 }
 
-/// Whether a pool has come or gone, or says something else.
+/// Whether a pool was created or deleted, or its spec or restore hold changed.
 fn is_other_pool(change: &Change) -> bool {
     change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
         != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
@@ -76,7 +77,7 @@ fn is_balanced(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
 }
 
-/// The addresses in a Service's status; `None` for an entry that has only a name.
+/// The addresses in a Service's status; `None` for a hostname-only entry.
 fn shown(service: &Service) -> impl Iterator<Item = Option<IpAddr>> {
     let balancer = service.status.iter().flat_map(|status| &status.load_balancer);
     let entries = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());

@@ -1,14 +1,14 @@
-//! Namespaces: what every one of them holds from the start, and how one comes to its end.
+//! Namespace controller: default ServiceAccount, root CA publisher and namespace deletion.
 //!
-//! A new namespace gets the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`; both come back when they are deleted,
-//! and the ConfigMap's contents are restored.
+//! Each namespace gets the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`. Both are recreated if deleted, and the
+//! ConfigMap's contents are restored.
 //!
 //! ```text
 //!   Active ── delete ──► Terminating ──► pods deleted ──► the rest deleted ──► finalizer `kubernetes` removed ──► gone
 //! ```
 //!
-//! Pods go before what they may be using. The API refuses new objects in a terminating namespace, so each stage ends. The
-//! conditions on the namespace say what is still waited for.
+//! Pods are deleted before the objects that they may use. The API server rejects new objects in a terminating namespace, so each stage
+//! terminates. The namespace's conditions report what remains.
 
 use podium_types::k8s::api::core::v1::{ConfigMap, Namespace, NamespaceStatus};
 use podium_types::kind::resources;
@@ -25,7 +25,6 @@ mod remaining_content;
 const FINALIZER: &str = "kubernetes";
 const SERVICE_ACCOUNT: &str = "default";
 
-/// See the module.
 #[derive(Debug, Clone, Default)]
 pub struct NamespaceController {
     /// Contents of `kube-root-ca.crt`; empty for none.

@@ -1,8 +1,8 @@
-//! Which nodes live: what the leader makes of the beats that it hears.
+//! Node failure detector: the leader's heartbeat-based health monitor (the monitoring half of Kubernetes' node lifecycle controller).
 //!
-//! Beats are never written. Each node sends one to every voter every [`Timings::beat`], with whom it hears; the leader's driver
-//! holds this table, and [`crate::node_lifecycle`] acts on its [`NodeAssessment`]s. Only monotonic time is used, so no clock
-//! that is set can kill a node.
+//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends one to every voter, listing the peers that it has heard from.
+//! The leader's driver holds this table, and [`crate::node_lifecycle`] acts on its [`NodeAssessment`]s. Only monotonic time is used, so a
+//! clock change cannot mark a node dead.
 //!
 //! ```text
 //!            silent, and others say so                  heard again
@@ -16,18 +16,18 @@
 //!
 //! # Rules
 //!
-//! - A table begins with the leader's term, and takes everybody for heard then; so a new leader waits a whole
-//!   [`Timings::silence`] before it calls anyone dead.
-//! - A leader that was itself stopped forgets whom it heard and begins again ([`Timings::stall`]).
-//! - A node is dead only if the leader has not heard it *and* of the other nodes that report on it a majority have not.
-//!   A node reports by its beats; one that is quiet itself does not count, and one that never heard of the node abstains.
-//!   Where some could report and none does at the moment, the leader waits for them ([`Timings::alone`]).
-//! - While more than half of the nodes that are not dead are quiet, it is the leader that is taken for deaf: those who
-//!   would be dead are [`Liveness::Doubted`]. After that a whole silence is waited again.
-//! - While many who live are heard late, it is the leader or the network that is slow: a node is silent only after [`Timings::jam`].
-//!   To move pods then would only add to what makes it slow. Dead nodes say nothing, so a rack that dies is no jam.
+//! - The table starts with the leader's term and treats every node as just heard from, so a new leader waits a full [`Timings::silence`]
+//!   before declaring a node dead.
+//! - A leader that was itself paused resets its heartbeat times ([`Timings::stall`]).
+//! - A node is dead only if both the leader and a majority of the peers that report on it have missed its heartbeats. A peer that is itself
+//!   silent does not count, and one that never heard from the node abstains. If peers could report but none currently does, the leader
+//!   waits for them ([`Timings::alone`]).
+//! - While more than half of the non-dead nodes are silent (a *storm*), the leader suspects its own connectivity and marks nodes
+//!   [`Liveness::Doubted`] instead of dead. Afterwards it waits a full timeout again.
+//! - While many live nodes' heartbeats arrive late, the leader or network is congested, and the timeout becomes [`Timings::jam`]: moving
+//!   pods would only add load. Dead nodes send nothing, so a rack failure does not count as congestion.
 //! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delay`] has passed.
-//! - What an earlier leader made of a node stands in the Node, and holds until the node is heard.
+//! - A previous leader's assessment is read from the Node, and holds until the node is heard from.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub use timings::Timings;
 
 use assessment::{AssessmentPass, PeerObserver};
 
-/// So many nodes that are heard late are a jam, if they are also one in [`JAM_SHARE`]. Fewer may each have a trouble of their own.
+/// The minimum number of late nodes that indicates congestion; they must also be one in [`JAM_SHARE`]. Fewer may be independent faults.
 const JAM_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
 
@@ -63,48 +63,48 @@ pub fn eviction_delay(world: &Cache) -> Duration {
     seconds.and_then(parse_eviction_delay).unwrap_or_default()
 }
 
-/// What the leader takes a node for.
+/// A node's liveness, as assessed by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
-    /// It is heard, or has not been silent for long.
+    /// Heartbeats arrive, or have not yet timed out.
     Alive,
-    /// It is silent, but so are most others. Nothing is taken from it.
+    /// Silent, along with most other nodes. The node keeps its pods and traffic.
     Doubted,
-    /// It is silent, and others say so too.
+    /// Silent, as confirmed by peers.
     Dead,
-    /// It was dead and is heard again; nothing new comes to it yet.
+    /// Sending heartbeats again after being dead, but not yet schedulable.
     Returning,
 }
 
-/// What the leader knows of a node that no object says.
+/// The leader's in-memory health assessment of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAssessment {
-    /// Whether it lives.
+    /// The node's liveness.
     pub life: Liveness,
-    /// Its last word about whether it can run pods.
+    /// The readiness that the node last reported.
     pub ready: bool,
-    /// It lives and has said for [`Timings::unready`] that it is not ready.
+    /// The node is alive but has reported NotReady for [`Timings::unready`].
     pub long_unready: bool,
     /// The cluster has an [`eviction_delay`], and the node has not exceeded it.
     pub keeps_pods: bool,
-    /// It has been dead for [`Timings::given_up`] beyond the eviction delay.
+    /// The node has been dead for [`Timings::given_up`] beyond the eviction delay.
     pub given_up: bool,
-    /// Since when, on the leader's monotonic clock, it has had each taint with the effect `NoExecute`, by key.
+    /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
     pub tainted: BTreeMap<String, Duration>,
 }
 
-/// A node as the table has it.
+/// The tracked state of one node.
 #[derive(Debug, Clone)]
 struct NodeEntry {
     life: Liveness,
-    /// When the leader last heard it, or began to listen.
+    /// The time of the last heartbeat, or of the start of monitoring.
     heard: Duration,
-    /// The last beat since the table began.
+    /// The time of the last heartbeat since monitoring started.
     beat: Option<Duration>,
-    /// The last beat that came while it was quiet, and not dead.
+    /// The time of the last heartbeat that arrived late while the node was not dead.
     late_beat: Option<Duration>,
     ready: bool,
-    /// Since when it has been heard without a pause; counts in [`Liveness::Returning`].
+    /// The start of the current unbroken run of heartbeats; used in [`Liveness::Returning`].
     since: Duration,
     deaths: u32,
     last_death: Duration,
@@ -115,24 +115,24 @@ struct NodeEntry {
     tainted: BTreeMap<String, Duration>,
 }
 
-/// The table of one term.
+/// The node health table of one leadership term.
 #[derive(Debug, Clone)]
 pub struct NodeHealth {
     timings: Timings,
-    /// The leader's own node, which it always hears.
+    /// The leader's own node, which is always considered alive.
     me: String,
     nodes: BTreeMap<String, NodeEntry>,
-    /// Whom those nodes heard that report on others, as of their last beats. These are voters: few, however many nodes there are.
+    /// The latest peer observations of each reporting node. Reporters are voters, so they are few at any cluster size.
     reports: BTreeMap<String, BTreeMap<String, Duration>>,
     last_look: Duration,
-    /// Nobody dies before this.
+    /// No node is declared dead before this time.
     judge_from: Duration,
-    /// How long a dead node keeps its pods.
+    /// The time for which a dead node keeps its pods.
     grace: Duration,
 }
 
 impl NodeHealth {
-    /// The table of a term that begins now, on the machine whose Node is `me`.
+    /// Creates the table for a term starting now on the node `me`.
     #[must_use]
     pub fn new(timings: Timings, me: &str, now: Duration) -> Self {
         Self {
@@ -151,7 +151,7 @@ impl NodeHealth {
         self.grace = self.timings.eviction_grace(delay);
     }
 
-    /// A Node is there, has changed, or is gone (`None`). Gives whether its judgement may differ now.
+    /// Records an added, changed or deleted (`None`) Node. Returns whether its assessment may have changed.
     pub fn observe(&mut self, name: &str, node: Option<&Node>, now: Duration) -> bool {
         let Some(node) = node else {
             self.reports.remove(name);
@@ -175,7 +175,7 @@ impl NodeHealth {
         changed
     }
 
-    /// A node has said that it lives.
+    /// Records a heartbeat.
     pub fn hear(&mut self, beat: Heartbeat, now: Duration) {
         let quiet = self.timings.quiet;
         let Some(known) = self.nodes.get_mut(&beat.from) else { return };
@@ -195,14 +195,14 @@ impl NodeHealth {
         }
     }
 
-    /// When [`NodeHealth::look`] has to be called next. A cluster of one has nobody to look after.
+    /// The time of the next [`NodeHealth::look`]; `None` in a single-node cluster.
     #[must_use]
     pub fn next_look(&self) -> Option<Duration> {
         let others = self.nodes.keys().any(|name| *name != self.me);
         others.then(|| self.last_look.saturating_add(self.timings.look))
     }
 
-    /// Judges everybody anew; gives the names of those whose judgement has changed.
+    /// Reassesses all nodes. Returns the names of those whose assessment changed.
     pub fn look(&mut self, now: Duration) -> Vec<String> {
         if now.saturating_sub(self.last_look) > self.timings.look.saturating_add(self.timings.stall)
         {
@@ -244,7 +244,7 @@ impl NodeHealth {
         changed
     }
 
-    /// What is known of a node; `None` if there is no such Node.
+    /// A node's assessment; `None` if there is no such Node.
     #[must_use]
     pub fn judgement(&self, name: &str) -> Option<NodeAssessment> {
         let known = self.nodes.get(name)?;
@@ -258,13 +258,13 @@ impl NodeHealth {
         })
     }
 
-    /// When a node was last heard, on the leader's monotonic clock: what its Lease shows.
+    /// The time of a node's last heartbeat on the leader's monotonic clock, as shown in its Lease.
     #[must_use]
     pub fn heard(&self, name: &str) -> Option<Duration> {
         self.nodes.get(name).and_then(|known| known.beat)
     }
 
-    /// Forgets who was heard when. Judgements stay: who was dead is dead until heard.
+    /// Resets heartbeat times. Assessments are kept: a dead node stays dead until it is heard from.
     fn begin_again(&mut self, now: Duration) {
         self.judge_from = now.saturating_add(self.timings.silence);
         for known in self.nodes.values_mut() {
@@ -275,7 +275,7 @@ impl NodeHealth {
         self.reports.clear();
     }
 
-    /// Whether more than half of the nodes that are not dead are quiet.
+    /// Whether more than half of the non-dead nodes are overdue.
     fn storm(&self, now: Duration) -> bool {
         let living = self.nodes.iter().filter(|(_, known)| known.life != Liveness::Dead);
         let (mut all, mut quiet) = (0_usize, 0_usize);
@@ -287,7 +287,7 @@ impl NodeHealth {
         quiet * 2 > all
     }
 
-    /// Whether many nodes have been heard late within [`Timings::alone`].
+    /// Whether many nodes sent late heartbeats within [`Timings::alone`].
     fn jam(&self, now: Duration) -> bool {
         let late_beats = self.nodes.values().filter_map(|known| known.late_beat);
         let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
@@ -296,7 +296,7 @@ impl NodeHealth {
 }
 
 impl NodeEntry {
-    /// As an earlier leader left it.
+    /// Restores the state that a previous leader recorded in the Node.
     fn new(node: &Node, now: Duration) -> Self {
         let unknown = condition::ready(node).is_some_and(|ready| ready.status == "Unknown");
         let unreachable = taint::no_execute(node).any(|taint| taint.key == taint::UNREACHABLE);
@@ -322,7 +322,7 @@ impl NodeEntry {
         }
     }
 
-    /// Whether it has sent a beat lately.
+    /// Whether the node has sent a heartbeat recently.
     fn beats(&self, timings: &Timings, now: Duration) -> bool {
         self.beat.is_some_and(|at| now.saturating_sub(at) < timings.quiet)
     }

@@ -1,7 +1,7 @@
-//! Nodes' parts of the pod addresses in IPv6, once the cluster has that family.
+//! Node IPAM controller: publishes each node's IPv6 pod CIDR once the cluster is dual-stack.
 //!
-//! A part is the twin of the node's part in IPv4, so nothing is given out here and no node waits for this: it is written into
-//! `spec.podCIDRs` for those who read it there.
+//! The IPv6 CIDR is derived from the IPv4 CIDR, so nothing is allocated and no node waits for it. It is written to `spec.podCIDRs` only for
+//! clients that read it there.
 
 use podium_types::cidr::Cidr;
 use podium_types::k8s::api::core::v1::Node;
@@ -14,7 +14,6 @@ use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::plan::Plan;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NodeIpam;
 
@@ -51,7 +50,7 @@ fn pods_of(range: &ServiceCIDR) -> Option<Cidr> {
     pod_range_of(range.metadata.annotations.as_ref()?.get(POD_CIDR)?)
 }
 
-/// Both parts of a node that names only one.
+/// Both pod CIDRs of a node that lists only one.
 fn parts(world: &Cache, node: &Node) -> Option<[Cidr; 2]> {
     let [first] = node.spec.as_ref()?.pod_cidrs.as_deref()? else { return None };
     let pods = world.all::<ServiceCIDR>().find_map(|(_, range)| pods_of(range))?;

@@ -1,7 +1,7 @@
-//! The Lease of each Node, `kube-node-lease/<name>`, for tools that look when a node was heard.
+//! Node Lease controller: creates `kube-node-lease/<name>` for tools that read node heartbeat times.
 //!
-//! It is made once, belongs to its Node, and goes with it. Nobody renews it: heartbeats enter no log, and whoever reads a Lease
-//! is told the last one (`podium_api::host_traits::HeartbeatSource`). Nothing in Podium decides by it; `crate::node_health` does.
+//! Each Lease is created once and owned by its Node. It is never renewed in the store: heartbeats bypass the Raft log, and the latest is
+//! filled in on read (`podium_api::host_traits::HeartbeatSource`). Failure detection uses `crate::node_health`, not the Lease.
 
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::Node;
@@ -14,7 +14,6 @@ use crate::node_health::Timings;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NodeLease;
 
@@ -44,7 +43,7 @@ impl Controller for NodeLease {
         else {
             return Plan::nothing();
         };
-        // One of an earlier Node of this name goes with that.
+        // The Lease of an earlier Node with this name will be garbage-collected.
         if world.object(key).is_some() {
             return Plan::nothing();
         }
@@ -57,7 +56,7 @@ fn key_of(node: &str) -> ObjectKey {
 }
 
 fn create(key: &ObjectKey, node: &Object, now: Now) -> Step {
-    // What is not heard for so long is taken for dead. The field has whole seconds, and no fewer than one.
+    // The heartbeat timeout, in whole seconds and at least one.
     let seconds = Timings::default().silence.as_secs().max(1);
     let moment = format!("{:.6}", now.wall);
     Step::Create {

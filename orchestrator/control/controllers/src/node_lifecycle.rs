@@ -1,24 +1,23 @@
-//! The node lifecycle controller: what a node's state means for its Node object and for its pods.
+//! Node lifecycle controller: reflects node health in Node conditions, taints and pod readiness.
 //!
-//! [`crate::node_health`] judges who lives; this makes objects of it. Which pods have to leave is [`crate::taint_eviction`]'s.
+//! [`crate::node_health`] detects failures, and [`crate::taint_eviction`] evicts pods.
 //!
-//! | the node | condition Ready | its taints | its pods |
-//! |---|---|---|---|
-//! | lives, ready | True, the node's own word | none of ours | as they say |
-//! | lives, not ready | False, the node's own word | not-ready; after 300 s also `NoExecute` | as they say |
-//! | is silent as most are | Unknown | unreachable | as they were |
-//! | is dead | Unknown | unreachable, also `NoExecute` | not Ready |
-//! | returns | its own word again | unreachable, also `NoExecute`, until its probation is over | as they say |
+//! ```text
+//!   node state              Ready condition   managed taints                                  pod readiness
+//!   alive, ready            True (reported)   none                                            as reported
+//!   alive, not ready        False (reported)  not-ready; also NoExecute after 300 s           as reported
+//!   silent with most nodes  Unknown           unreachable                                     unchanged
+//!   dead                    Unknown           unreachable, also NoExecute                     not Ready
+//!   recovering              as reported       unreachable, also NoExecute, during probation   as reported
+//! ```
 //!
-//! A Machine's condition Ready is Unknown while its node's is, and otherwise the machine's own word. A node whose machine votes has the
-//! label of the control plane.
-//!
-//! A cordoned node and one under pressure have their taints too, as in Kubernetes.
+//! A Machine's Ready condition is Unknown while its Node's is, and self-reported otherwise. Voters get the control-plane label. Cordoned
+//! nodes and nodes under pressure are tainted as in Kubernetes.
 //!
 //! # Invariants
 //!
-//! - Taints that are not ours stay as they are, whoever set them.
-//! - Pods of a node that is only doubted stay in their Services: it may be the leader that is deaf.
+//! - Taints that this controller does not manage are never changed.
+//! - Pods on a merely suspected node stay in their Services, because the fault may be the leader's.
 
 use podium_types::k8s::api::core::v1::{Node, PodCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -38,7 +37,6 @@ pub mod taint;
 
 const COMPONENT: &str = "node-controller";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NodeLifecycle;
 
@@ -73,7 +71,7 @@ impl Controller for NodeLifecycle {
         }
         let judgement = world.judgement(&key.name);
         let mut plan = Plan::nothing();
-        // Both would be written on what was there before: the taints first, since pods leave by them.
+        // The patches share a resourceVersion precondition, so send one at a time. Taints go first because they trigger eviction.
         if let Some(step) = taint::correct(key, node, judgement, now) {
             plan.push(step);
         } else if let Some(step) = condition::correct(key, node, judgement, now) {
@@ -98,7 +96,7 @@ fn life(world: &Cache, node: &str) -> Option<Liveness> {
     world.judgement(node).map(|judgement| judgement.life)
 }
 
-/// Whether a pod of a dead node still has to be taken out of its Services, or to be kept out for good.
+/// Whether a pod on a dead node still has to be marked not ready, temporarily or permanently.
 fn serves(pod: &Pod) -> bool {
     let may_return = || {
         let ready = pod.conditions().into_iter().find(|condition| condition.type_ == "Ready");
@@ -114,7 +112,7 @@ fn withdraw(pod: &Pod, now: Now) -> Option<Step> {
     *ready = PodCondition {
         status: "False".to_owned(),
         reason: Some(reason.to_owned()),
-        message: Some("The node of this pod does not answer.".to_owned()),
+        message: Some("The pod's node is not responding.".to_owned()),
         last_transition_time: Some(Time(now.wall)),
         ..ready.clone()
     };
@@ -129,7 +127,7 @@ fn notice(node: &Object, judgement: Option<&NodeAssessment>) -> EventRecord {
     node.notice(COMPONENT, Severity::Normal, reason, message)
 }
 
-/// A patch of the node, if nobody has changed it since.
+/// Patches the Node, conditional on its resourceVersion.
 pub(crate) fn patch(
     key: &ObjectKey,
     node: &Node,

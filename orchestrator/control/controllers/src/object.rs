@@ -1,8 +1,7 @@
-//! One object as controllers see it: its metadata, and a typed view where a controller looks inside.
+//! Cached API objects: metadata, plus a typed view for the kinds that controllers inspect.
 //!
-//! Objects are shared: cloning one is a reference count. Of what there are hundreds of thousands of ([`Pod`]s and [`Event`]s),
-//! only what controllers decide by is read and kept; small kinds are kept whole, as the API has them; of kinds that nothing here
-//! looks into (custom resources) only the metadata is.
+//! Objects are reference-counted. For high-cardinality kinds ([`Pod`]s and [`Event`]s), only the fields that controllers use are decoded.
+//! Small kinds are kept in full. For uninspected kinds, such as custom resources, only the metadata is kept.
 
 use std::sync::Arc;
 
@@ -53,19 +52,18 @@ pub(crate) use metadata::StoredMetadata;
 pub use metadata::{Metadata, OwnerReference};
 pub use values::Values;
 
-/// Name of the ConfigMap that carries the cluster's CA into each namespace; the only one that is kept whole.
+/// The ConfigMap that publishes the cluster CA in each namespace; the only one that is fully decoded.
 pub const ROOT_CA: &str = "kube-root-ca.crt";
 
-/// What an object says that it is.
+/// An object's `apiVersion` and `kind`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TypeMeta {
     /// `group/version`.
     pub api_version: String,
-    /// The kind.
     pub kind: String,
 }
 
-/// A ReplicationController, as the ReplicaSet that says the same.
+/// A ReplicationController, converted to the equivalent ReplicaSet.
 #[derive(Debug)]
 pub struct ReplicationController(pub ReplicaSet);
 
@@ -76,7 +74,7 @@ impl ReplicationController {
     }
 }
 
-/// What is kept of an object beside its metadata.
+/// The cached contents of an object, apart from its metadata.
 #[derive(Debug, Clone)]
 #[allow(
     missing_docs,
@@ -125,18 +123,18 @@ pub enum TypedView {
     Capacity(Arc<storage::Capacity>),
     Allotment(Arc<Allotment>),
     ReplicatedVolume(Arc<ReplicatedVolume>),
-    /// One of the custom kinds of [`crate::volume_snapshot`].
+    /// A custom resource of [`crate::volume_snapshot`].
     Snapshotting(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
     Outline(Arc<CrdSummary>),
     /// A Secret or any other ConfigMap.
     Values(Arc<Values>),
-    /// Any other kind, and objects that do not have the shape of their kind.
+    /// Any other kind, or an object that failed to decode as its kind.
     Bare(Arc<TypeMeta>),
 }
 
 impl TypedView {
-    /// By what a workload selects its pods.
+    /// A workload's pod selector.
     pub(crate) fn selector(&self) -> Option<&LabelSelector> {
         match self {
             Self::Deployment(deployment) => Some(&deployment.spec.selector),
@@ -147,7 +145,7 @@ impl TypedView {
         }
     }
 
-    /// How many pods a workload wants that can be scaled.
+    /// A scalable workload's desired replicas.
     pub(crate) fn replicas(&self) -> Option<i32> {
         match self {
             Self::Deployment(deployment) => deployment.spec.replicas,
@@ -156,12 +154,12 @@ impl TypedView {
         }
     }
 
-    /// Those of a ConfigMap or a Secret.
+    /// The data of a ConfigMap or Secret.
     pub(crate) fn values(&self) -> Option<&Values> {
         if let Self::Values(values) = self { Some(values) } else { None }
     }
 
-    /// A ReplicaSet, or its forerunner.
+    /// A ReplicaSet or converted ReplicationController.
     pub(crate) fn replica_set(&self) -> Option<&ReplicaSet> {
         match self {
             Self::ReplicaSet(set) => Some(set),
@@ -171,11 +169,11 @@ impl TypedView {
     }
 }
 
-/// A kind that controllers look into.
+/// A kind with a typed view in the cache.
 pub trait Typed: Sized {
-    /// Its resource.
+    /// The kind's API resource.
     const RESOURCE: GroupResource;
-    /// What references call it.
+    /// The kind's name in object references.
     const KIND: &'static str;
     /// The object, if a view holds this kind.
     fn of(view: &TypedView) -> Option<&Arc<Self>>;
@@ -203,7 +201,7 @@ impl Typed for CrdSummary {
 
 macro_rules! whole {
     ($($kind:ident),* $(,)?) => {
-        /// Reads an object of a kind that is kept whole; `None` for other kinds.
+        /// Decodes an object of a kind that is cached in full; `None` for other kinds.
         fn read_whole(key: &ObjectKey, revision: u64, json: &[u8]) -> Option<Result<TypedView, serde_json::Error>> {
             $(if key.resource == $kind::RESOURCE {
                 return Some(read::<$kind>(json).map(|mut object| {
@@ -269,20 +267,17 @@ fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
 /// One object at one revision.
 #[derive(Debug, Clone)]
 pub struct Object {
-    /// Where it is.
     pub key: Arc<ObjectKey>,
-    /// The revision that wrote it: its resourceVersion.
+    /// The object's resourceVersion.
     pub revision: u64,
-    /// Who it is, and whose.
     pub metadata: Arc<Metadata>,
-    /// What it is.
+    /// The decoded contents.
     pub view: TypedView,
-    /// Why its contents could not be read as its kind, if so. Typed controllers do not see such an object; the collector
-    /// and namespace deletion do.
+    /// The decoding error, if any. Such an object is invisible to typed controllers, but not to garbage collection or namespace deletion.
     pub defect: Option<Arc<str>>,
 }
 
-/// What every object begins with.
+/// The fields common to all objects.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct ObjectHeader {
@@ -292,7 +287,7 @@ struct ObjectHeader {
 }
 
 impl Object {
-    /// Reads an object as it is stored. Never fails: an object that does not fit its kind becomes [`TypedView::Bare`].
+    /// Decodes a stored object. Never fails: a malformed object becomes [`TypedView::Bare`].
     pub(crate) fn decode(
         key: &Arc<ObjectKey>,
         revision: u64,
@@ -358,13 +353,13 @@ impl Object {
         Self { key: Arc::clone(key), revision, metadata, view, defect: None }
     }
 
-    /// Its uid; empty if it has none.
+    /// The object's UID, or an empty string.
     #[must_use]
     pub fn uid(&self) -> &str {
         &self.metadata.uid
     }
 
-    /// Whether it has been deleted and only its finalizers or its grace period keep it.
+    /// Whether the object is deleted and waiting for its finalizers or grace period.
     #[must_use]
     pub fn terminating(&self) -> bool {
         self.metadata.terminating
@@ -385,14 +380,14 @@ impl Object {
         }
     }
 
-    /// The step that deletes it, and no other of its name.
+    /// The step that deletes the object, with a UID precondition.
     #[must_use]
     pub fn delete(&self, propagation: Propagation) -> Step {
         let (key, uid) = ((*self.key).clone(), self.uid().to_owned());
         Step::Delete { key, uid, grace_seconds: None, propagation }
     }
 
-    /// The step that changes it by a merge patch, if nobody has since.
+    /// The step that merge-patches the object, with UID and resourceVersion preconditions.
     pub(crate) fn patch(
         &self,
         subresource: Option<&'static str>,
@@ -403,14 +398,14 @@ impl Object {
         Step::Patch { key: (*self.key).clone(), subresource, patch }
     }
 
-    /// The step that gives it one more finalizer.
+    /// The step that adds a finalizer.
     pub(crate) fn add_finalizer(&self, finalizer: &str) -> Step {
         let all: Vec<_> =
             self.metadata.finalizers.iter().map(String::as_str).chain([finalizer]).collect();
         self.patch(None, serde_json::json!({"metadata": {"finalizers": all}}))
     }
 
-    /// Something that a component tells about this object.
+    /// Builds an Event about this object.
     #[must_use]
     pub fn notice(
         &self,

@@ -1,6 +1,6 @@
-//! What a controller wants done: a list of steps, each of them one call of the API, and what to tell about them.
+//! Reconcile results: a plan is a list of steps, each one API call, and the Events to record.
 //!
-//! A step that is refused does not stop the others; the key is planned again on a newer world.
+//! A rejected step does not stop the others; the key is reconciled again against a newer cache.
 
 use std::time::Duration;
 
@@ -8,29 +8,29 @@ use podium_types::{EventRecord, Step};
 
 use crate::scheduler::extenders::ExtenderWork;
 
-/// What to do about one key, and when to look again.
+/// The result of reconciling one key: API calls, Events and a requeue delay.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     /// Calls to make. Steps that name the same object are applied in this order, and a later one is dropped if an earlier
     /// one failed; steps on different objects are independent and may overlap.
     pub steps: Vec<Step>,
-    /// What to tell the user. Nobody waits for it.
+    /// Events to record, fire-and-forget.
     pub reports: Vec<Report>,
-    /// Plan this key again after this long, even if no event asks for it.
+    /// Requeue the key after this delay, even without a change.
     pub wake_after: Option<Duration>,
-    /// The steps are worth no hurry: they may be left undone for so long since they were first wanted, and be planned anew then. So a
-    /// number that changes a thousand times a second is written twice.
+    /// The time for which the steps may be deferred, from when they were first planned; the key is then reconciled again. A counter that
+    /// changes 1,000 times per second is thus written twice.
     pub may_wait: Option<Duration>,
-    /// What extenders are to be asked. Nothing waits for it.
+    /// Asynchronous requests to scheduler extenders.
     pub errands: Option<Box<ExtenderWork>>,
 }
 
-/// A notice, and what it depends on.
+/// An Event and the step that it depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// What to tell.
+    /// The Event.
     pub notice: EventRecord,
-    /// What it tells of; nothing is told if that failed. Without it, it is told at once.
+    /// The step that must succeed first. With `None`, the Event is recorded immediately.
     pub of: Option<StepRef>,
 }
 
@@ -39,11 +39,11 @@ pub struct Report {
 pub struct StepRef {
     /// Index of the step.
     pub step: usize,
-    /// Of a Bind, the place of the pod in it; otherwise 0.
+    /// The pod's index within a Bind; otherwise 0.
     pub place: usize,
 }
 
-/// What a step does, without with what.
+/// The kind of a step, without its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the step of that name")]
 pub enum Verb {
@@ -75,38 +75,38 @@ impl Plan {
         Self::default()
     }
 
-    /// These steps, and nothing to tell.
+    /// A plan with these steps and no Events.
     #[must_use]
     pub fn of(steps: Vec<Step>) -> Self {
         Self { steps, ..Self::default() }
     }
 
-    /// Nothing to do now, but to look again after so long.
+    /// An empty plan that requeues after `after`.
     #[must_use]
     pub fn wait(after: Duration) -> Self {
         Self { wake_after: Some(after), ..Self::default() }
     }
 
-    /// Whether there is nothing to do or to tell now.
+    /// Whether the plan has no steps and no Events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty() && self.reports.is_empty()
     }
 
-    /// Adds a step and gives its index. Nothing may wait any more.
+    /// Adds a step and returns its index. The plan is no longer deferrable.
     pub fn push(&mut self, step: Step) -> usize {
         self.may_wait = None;
         self.steps.push(step);
         self.steps.len() - 1
     }
 
-    /// Adds a step, and what to tell once it is done.
+    /// Adds a step, and an Event to record once it succeeds.
     pub fn push_told(&mut self, step: Step, notice: EventRecord) {
         let step = self.push(step);
         self.reports.push(Report { notice, of: Some(StepRef { step, place: 0 }) });
     }
 
-    /// Looks again after `after` at the latest.
+    /// Requeues no later than `after`.
     pub fn wake(&mut self, after: Duration) {
         self.wake_after = Some(self.wake_after.map_or(after, |before| before.min(after)));
     }

@@ -1,56 +1,56 @@
-//! Known-bad behaviours of controllers; see [`podium_types::switched_bugs`].
+//! Injected controller bugs for mutation testing; see [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
     /// The scheduler binds a pod that it has already bound.
     DoubleBind,
-    /// A Deployment's new ReplicaSet is scaled up without looking at the surge.
+    /// A Deployment's new ReplicaSet is scaled up regardless of `maxSurge`.
     ExceedSurge,
-    /// A controller takes over objects that another one owns.
+    /// A controller adopts objects that another controller owns.
     AdoptForeignPod,
-    /// The scheduler counts a terminating pod's share of a node as free.
+    /// The scheduler counts a terminating pod's resources as free.
     ForgetTerminatingPods,
-    /// A pod is told to end when the first node has taken it out of its service table, and not the last.
+    /// A pod is terminated after the first node, instead of the last, has removed it from its service table.
     FirstTableSpeaksForAll,
-    /// A voter that is away for some seconds has lost its seat.
+    /// A voter is replaced after being down for only a few seconds.
     ReplaceWhoReboots,
-    /// Machines vote that nobody has allowed to.
+    /// Ineligible machines are promoted to voters.
     LetAnybodyVote,
-    /// A machine gets a vote before it has the log.
+    /// A machine is promoted before it has caught up with the Raft log.
     ElectWhoLags,
-    /// An upgrade reboots a voter while another is away.
+    /// An upgrade reboots a voter while another is down.
     TakeTwoVoters,
-    /// An upgrade cordons a machine whose pods may not leave it.
+    /// An upgrade cordons a machine whose pods cannot be evicted.
     CordonWhileBlocked,
     /// A version that has failed on one machine is tried on the next.
     GoOnAfterFallback,
-    /// A machine that is back from its upgrade gets no pods.
+    /// A machine stays cordoned after its upgrade.
     LeaveCordoned,
-    /// Which version ran before is looked up when the new one has failed, and not before it is tried.
+    /// The rollback version is determined after the upgrade fails instead of before it starts.
     ForgetWhatWasBefore,
-    /// A StatefulSet takes the name of a pod for free that is only told to end.
+    /// A StatefulSet reuses the name of a pod that is still terminating.
     ReuseNameOfEndingPod,
-    /// A DaemonSet does not see a pod of its own until that is on its node.
+    /// A DaemonSet ignores its own pod until the pod is bound.
     OverlookWaitingDaemon,
-    /// A Job lets go of a pod that has ended without putting that on record.
+    /// A Job releases a finished pod without counting it.
     ReleaseUncounted,
-    /// A CronJob knows what it has started by the Jobs that are still there.
+    /// A CronJob infers its past runs only from the Jobs that still exist.
     ForgetLastRun,
-    /// The scheduler keeps a pod from those that it shuns, except from those that it has only just placed.
+    /// The scheduler ignores anti-affinity against pods that it has just placed.
     ForgetFreshNeighbours,
-    /// A pod takes the place of one that is as important.
+    /// A pod preempts a pod of equal priority.
     PreemptEquals,
-    /// An autoscaler gives replicas away as soon as the load falls.
+    /// An HPA scales down as soon as the load falls.
     ShrinkAtOnce,
-    /// A tenant keeps what it has taken while others did not ask.
+    /// A tenant keeps capacity that it borrowed while other tenants had no demand.
     KeepWhatWasLent,
-    /// A volume whose claim is gone is offered to the next.
+    /// A Released PersistentVolume is offered to another PVC.
     OfferReleasedVolume,
-    /// A volume is taken from a node that has no pod for it, whatever the node says that it has open.
+    /// A volume is detached from a node with no pod for it, even if the node reports it in use.
     DetachWhileInUse,
-    /// A claim that is deleted goes while a pod has it.
+    /// A deleted PVC is removed while a pod uses it.
     DropClaimInUse,
-    /// The bytes of a volume that is deleted are erased while its claim still has it.
+    /// A deleted volume's data is erased while its PVC is still bound.
     EraseWithDeletedVolume,
-    /// A node goes on announcing an address whatever becomes of it and of the endpoints.
+    /// A node keeps announcing an address regardless of its own health and of the endpoints.
     KeepUnfitAnnouncer,
 }

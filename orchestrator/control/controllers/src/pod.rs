@@ -1,8 +1,8 @@
-//! A pod as controllers see it: what they decide by, read straight from its stored form.
+//! Compact cached form of a Pod, decoded directly from its stored JSON.
 //!
-//! There are hundreds of thousands of pods, so nothing else of them is kept here: mounts, environment and the rest are the
-//! node's business. What pods of one template have in common ([`Spec`], [`PodClass`], labels, owners) is shared between them. Who
-//! needs one more field adds it where it belongs, and to [`decode`].
+//! A cluster can have hundreds of thousands of pods, so only the fields that controllers use are kept; mounts, environment and the rest
+//! matter only to the node. Data common to one template's pods ([`Spec`], [`PodClass`], labels, owners) is shared. A new field must also be
+//! added to [`decode`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,59 +27,53 @@ pub(crate) use deletion_rank::first_to_go;
 pub use podium_pod_lifecycle::{NODE_LOST, NODE_NOT_READY};
 pub use spec::{ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, Spec};
 
-/// See the module.
+/// A cached Pod.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pod {
-    /// Where it is.
     pub key: Arc<ObjectKey>,
-    /// The revision that wrote it.
+    /// The pod's resourceVersion.
     pub revision: u64,
-    /// Who it is, and whose.
     pub metadata: Arc<Metadata>,
-    /// What it is counted and selected by.
+    /// The grouping key used for counting and selection.
     pub likeness: Arc<PodClass>,
-    /// What placing it depends on.
+    /// The spec fields relevant to scheduling.
     pub spec: Arc<Spec>,
-    /// The node that it is bound to; empty if it is not.
+    /// `spec.nodeName`; empty if the pod is unbound.
     pub node: Arc<str>,
-    /// How far it is.
     pub phase: Phase,
-    /// Since when it is ready; `None` if it is not.
+    /// The time at which the pod became ready; `None` if it is not ready.
     pub ready_since: Option<Timestamp>,
-    /// Why it is on no node, if the scheduler has said so.
+    /// The scheduling failure that the scheduler reported, if any.
     pub refusal: Option<Arc<Unschedulable>>,
-    /// How others reach it.
+    /// The pod's IPs and DNS name.
     pub network: Network,
-    /// What speaks for it, and against it.
+    /// Deletion cost, restarts and exit statuses.
     pub record: PodHistory,
-    /// `status.conditions`, in the store's own bytes; seldom looked at.
+    /// `status.conditions` as raw stored bytes, because they are rarely read.
     conditions: Bytes,
 }
 
-/// What pods are alike in: by it a workload's pods are counted, Services select them, and the scheduler keeps them apart.
+/// The grouping key of equivalent pods, used for replica counting, Service selection and spreading.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodClass {
-    /// Their namespace.
     pub namespace: Arc<str>,
-    /// The uid of the object that manages them; empty if none does.
+    /// The UID of the pods' controller; empty if there is none.
     pub controller: Arc<str>,
-    /// Their labels.
     pub labels: Arc<Labels>,
 }
 
-/// `status.phase`, in the order in which pods are given up: what has come less far goes first.
+/// `status.phase`, in scale-down order: earlier phases are deleted first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Not all containers have started; also before anything is reported.
     #[default]
     Pending,
-    /// Its node has lost sight of it.
+    /// The node has lost track of the pod.
     Unknown,
-    /// It runs.
     Running,
-    /// All containers have ended well.
+    /// All containers exited successfully.
     Succeeded,
-    /// All containers have ended, and one badly.
+    /// All containers exited, and at least one failed.
     Failed,
 }
 
@@ -88,56 +82,55 @@ pub enum Phase {
 pub struct Unschedulable {
     /// `Unschedulable`, `SchedulingGated`.
     pub reason: String,
-    /// For people.
     pub message: String,
-    /// The node on which room is being made for it: `status.nominatedNodeName`.
+    /// `status.nominatedNodeName`: the node where preemption is freeing capacity.
     pub nominated: Option<String>,
 }
 
-/// How a pod is reached.
+/// A pod's IPs and DNS name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
-    /// Its addresses, the main one first.
+    /// The pod IPs, primary first.
     pub addresses: Vec<String>,
     /// `spec.hostname`.
     pub hostname: Option<String>,
-    /// `spec.subdomain`: the headless Service that gives it a name.
+    /// `spec.subdomain`: the headless Service that provides the pod's DNS name.
     pub subdomain: Option<String>,
 }
 
-/// What speaks for a pod and against it, beyond what its state says.
+/// A pod's deletion cost and failure history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodHistory {
-    /// What losing it would cost: the annotation `controller.kubernetes.io/pod-deletion-cost`.
+    /// The annotation `controller.kubernetes.io/pod-deletion-cost`.
     pub cost: i64,
-    /// How often its containers were started again.
+    /// The total container restart count.
     pub restarts: i64,
-    /// How many pods with its index in a Job have failed before it.
+    /// The number of earlier failures of the pod's Job index.
     pub failures_before: u32,
-    /// How its containers have ended, once it has finished.
+    /// The containers' exit statuses, once the pod has finished.
     pub exits: Box<[Exit]>,
 }
 
-/// The end of a container.
+/// A container's exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
-    /// Its name.
+    /// The container name.
     pub container: String,
-    /// What it ended with.
+    /// The exit code.
     pub code: i32,
-    /// When.
+    /// The exit time.
     pub at: Option<Timestamp>,
 }
 
 impl PodClass {
-    /// The first, in their order, of those with this namespace and controller.
+    /// The lowest key with this namespace and controller.
     #[must_use]
     pub fn first(namespace: &str, controller: &str) -> Self {
         let labels = Arc::default();
         Self { namespace: namespace.into(), controller: controller.into(), labels }
     }
 
-    /// The uid of the object that manages them.
+    /// The UID of the pods' controller.
     #[must_use]
     pub fn controller(&self) -> Option<&str> {
         Some(&*self.controller).filter(|uid| !uid.is_empty())
@@ -145,61 +138,60 @@ impl PodClass {
 }
 
 impl Pod {
-    /// Whether all its containers have ended for good.
+    /// Whether the pod is Succeeded or Failed.
     #[must_use]
     pub fn finished(&self) -> bool {
         matches!(self.phase, Phase::Succeeded | Phase::Failed)
     }
 
-    /// Whether it has been deleted and is on its way out.
+    /// Whether the pod has a deletion timestamp.
     #[must_use]
     pub fn terminating(&self) -> bool {
         self.metadata.terminating
     }
 
-    /// Whether it is deleted and its node is waited for no more: only finalizers keep it.
+    /// Whether the pod is deleted with a zero grace period, so that only finalizers keep it.
     #[must_use]
     pub fn is_shut_down(&self) -> bool {
         self.terminating() && self.metadata.grace_seconds == Some(0)
     }
 
-    /// Whether it counts as a replica: neither finished nor terminating.
+    /// Whether the pod counts as a replica: neither finished nor terminating.
     #[must_use]
     pub fn active(&self) -> bool {
         !self.finished() && !self.terminating()
     }
 
-    /// Whether it is on a node.
+    /// Whether the pod is bound to a node.
     #[must_use]
     pub fn bound(&self) -> bool {
         !self.node.is_empty()
     }
 
-    /// Whether it serves.
+    /// Whether the pod is Ready.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.ready_since.is_some()
     }
 
-    /// Whether somebody makes another elsewhere when it is deleted.
+    /// Whether a controller would recreate the pod on another node.
     #[must_use]
     pub fn is_movable(&self) -> bool {
         self.metadata.controller().is_some_and(|owner| owner.kind != "DaemonSet")
     }
 
-    /// The value of one of its labels.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         self.likeness.labels.get(key).map(String::as_str)
     }
 
-    /// The step that deletes it, with the time to end that it asks for.
+    /// The step that deletes the pod with its own grace period.
     #[must_use]
     pub fn delete(&self) -> Step {
         self.delete_within(None)
     }
 
-    /// The step that deletes it without waiting for its node.
+    /// The step that force-deletes the pod without waiting for its node.
     #[must_use]
     pub fn remove(&self) -> Step {
         self.delete_within(Some(0))
@@ -210,8 +202,8 @@ impl Pod {
         Step::Delete { key, uid, grace_seconds, propagation: Propagation::Background }
     }
 
-    /// The step that says in it why the cluster is about to end it. Only a pod with a finalizer is told: no other is sure to be there
-    /// when somebody asks, and the pods of a dead node should not wait for twice as many writes.
+    /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get it: others may be gone before it is read, and
+    /// doubling the writes would slow node failover.
     #[must_use]
     pub fn excuse(&self, reason: &str, message: &str, now: Now) -> Option<Step> {
         if self.metadata.finalizers.is_empty() || self.finished() {
@@ -229,25 +221,25 @@ impl Pod {
             last_transition_time: Some(Time(now.wall)),
             ..PodCondition::default()
         });
-        // Whatever has been written to the pod since: one that keeps changing must not escape.
+        // No resourceVersion precondition: a pod that keeps changing must not evade the disruption.
         let patch = json!({"metadata": {"uid": self.metadata.uid}, "status": {"conditions": all}});
         Some(Step::Patch { key: (*self.key).clone(), subresource: Some("status"), patch })
     }
 
-    /// All conditions of its status.
+    /// Decodes `status.conditions`.
     #[must_use]
     pub fn conditions(&self) -> Vec<PodCondition> {
-        // They were read when the pod was.
+        // The bytes were already parsed when the pod was decoded.
         serde_json::from_slice(&self.conditions).unwrap_or_default()
     }
 
-    /// The step that gives it these conditions, if nobody has changed it since.
+    /// The step that sets the pod's conditions, conditional on its resourceVersion.
     #[must_use]
     pub fn set_conditions(&self, conditions: &[PodCondition]) -> Step {
         self.set_status(&json!({"conditions": conditions}))
     }
 
-    /// The same for any fields of its status.
+    /// The step that patches the pod's status, conditional on its resourceVersion.
     pub(crate) fn set_status(&self, status: &serde_json::Value) -> Step {
         let metadata =
             json!({"uid": self.metadata.uid, "resourceVersion": self.revision.to_string()});
@@ -255,7 +247,7 @@ impl Pod {
         Step::Patch { key: (*self.key).clone(), subresource: Some("status"), patch }
     }
 
-    /// Whether a workload counts it otherwise than before.
+    /// Whether the pod contributes to replica counts exactly as `before` did.
     #[must_use]
     pub fn counts_as(&self, before: &Self) -> bool {
         let state = |pod: &Self| (pod.finished(), pod.ready_since, pod.terminating());
@@ -263,14 +255,13 @@ impl Pod {
     }
 }
 
-/// Wall time since `then`; zero if the clock says it is still to come.
+/// Wall time since `then`; zero if `then` is in the future.
 #[must_use]
 pub fn elapsed(then: Timestamp, now: Now) -> Duration {
     Duration::try_from(now.wall.duration_since(then)).unwrap_or_default()
 }
 
-/// What is left of a pause that began `then`. A beginning that is further ahead than the pause is long was read from a wrong clock, and
-/// holds nothing up.
+/// The remainder of a delay that started at `then`. A start more than `pause` in the future came from a wrong clock and is ignored.
 #[must_use]
 pub fn rest_of(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
     let is_over = now.wall.duration_since(then).unsigned_abs() >= pause;

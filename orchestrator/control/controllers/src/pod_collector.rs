@@ -1,8 +1,8 @@
-//! Removal of pods that no node will ever remove.
+//! Pod garbage collector (Kubernetes' PodGC): removes pods that no node will remove.
 //!
-//! A node confirms the end of its pods by deleting them. Nobody does so for a pod that was never bound, or whose node is not in
-//! the cluster any more: removing a Node object says that its pods do not run, and so does the taint `out-of-service` on a silent
-//! one. Finished pods are kept for their logs and exit codes until there are too many.
+//! A node confirms a pod's termination by deleting it. That never happens for an unbound pod, or one whose node has left the cluster.
+//! Deleting a Node asserts that its pods are not running, as does the `out-of-service` taint on an unreachable node. Finished pods are kept
+//! for their logs and exit codes, up to a limit.
 
 use std::time::Duration;
 
@@ -17,18 +17,17 @@ use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
 use crate::storage::is_off;
 
-/// A pod may be made for a node that is only about to register. Kubernetes' value.
+/// Grace period for a pod bound to a node that has yet to register. Matches Kubernetes.
 const NODE_MAY_COME: Duration = Duration::from_secs(40);
 
-/// See the module.
 #[derive(Debug, Clone, Copy)]
 pub struct PodCollector {
-    /// How many finished pods are kept.
+    /// The maximum number of finished pods to keep.
     pub finished: usize,
 }
 
 impl PodCollector {
-    /// The key of the count of finished pods.
+    /// The key under which the finished-pod limit is enforced.
     fn all() -> ObjectKey {
         ObjectKey::new(resources::PODS, "", "")
     }
@@ -65,7 +64,7 @@ impl Controller for PodCollector {
     }
 }
 
-/// Whether no node answers for a pod that one should answer for, and its removal has not begun.
+/// Whether a pod is orphaned (no node will remove it) and has not been force-deleted yet.
 fn lost(world: &Cache, pod: &Pod) -> bool {
     if pod.is_shut_down() {
         return false;

@@ -1,8 +1,9 @@
-//! PodRosters: each node has one as long as the cluster has a NetworkPolicy, and no longer.
+//! PodRoster controller: publishes each node's pod identities for NetworkPolicy enforcement. Rosters exist only while the cluster has a
+//! NetworkPolicy.
 //!
-//! Workers read no pod of another node. What their filters need to know of those is written here, from the pods themselves.
+//! Workers do not read other nodes' pods, so their packet filters get the necessary data from rosters.
 //!
-//! Deliberately elsewhere: what a roster says (`podium_network_policy::pod_roster`).
+//! The contents are defined in `podium_network_policy::pod_roster`.
 
 use podium_network_policy::pod_roster::{
     self, IdentityGroup, PodRoster, ReferencedFields, RosterPod,
@@ -19,7 +20,6 @@ use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, Port};
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RosterController;
 
@@ -94,12 +94,12 @@ fn has_policies(world: &Cache) -> bool {
     world.of(&NetworkPolicy::RESOURCE).next().is_some()
 }
 
-/// One that has finished keeps its addresses in its status, and nowhere else.
+/// Whether a pod belongs in a roster. A finished pod's status still lists IPs that it no longer holds.
 fn is_listed(pod: &Pod) -> bool {
     pod.bound() && !pod.finished() && !pod.network.addresses.is_empty()
 }
 
-/// A node cannot change them.
+/// A node's pod CIDRs, which the node itself cannot change.
 fn ranges(node: &Node) -> &[String] {
     let Some(spec) = &node.spec else { return &[] };
     spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice())

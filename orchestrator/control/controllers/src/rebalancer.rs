@@ -1,8 +1,8 @@
-//! Spreads the pods of Deployments again over machines that have come, or come back.
+//! Pod rebalancer (comparable to the Kubernetes descheduler): spreads Deployment pods onto new or recovered nodes.
 //!
-//! A pod is evicted if the scheduler would give its successor such a machine, and that has at least two fewer of its kind than its own:
-//! one pod of a Deployment at a time, while all of them serve, and within its disruption budget. Only pods that are older than the
-//! machine's return are moved, so none is twice and it ends. Pods that keep files on their node stay.
+//! A pod is evicted if the scheduler would put its replacement on such a node, and that node has at least two fewer of the Deployment's
+//! pods. One pod per Deployment moves at a time, only while all are available, and within the PodDisruptionBudget. Only pods created before
+//! the node became Ready move, so none moves twice and rebalancing terminates. Pods with node-local storage stay.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -24,16 +24,15 @@ use crate::scheduler;
 use crate::workload::annotation;
 
 const COMPONENT: &str = "rebalancer";
-/// A machine that has failed once may again: it has to stay ready for so long first.
+/// The time a node must stay Ready before it receives pods, since it may fail again.
 const PROBATION: Duration = Duration::from_secs(300);
-/// After so long it is a machine like all others.
+/// The time after which a node no longer counts as new.
 const NOVELTY: Duration = Duration::from_secs(3600);
-/// Between two looks; about what a pod takes to start and to show that it serves.
+/// The interval between passes; roughly a pod's time to start and become ready.
 const PAUSE: Duration = Duration::from_secs(15);
-/// How many Deployments one look is about, in turns: for each, the scheduler asks all nodes.
+/// Deployments examined per pass, round-robin. Each costs a scheduler scan of all nodes.
 const AT_ONCE: usize = 16;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rebalancer;
 
@@ -84,7 +83,7 @@ fn look(world: &Cache, now: Now) -> Plan {
     plan
 }
 
-/// The pods of a Deployment that is at rest and may be moved.
+/// The pods of a Deployment that is stable and eligible for rebalancing.
 fn movable<'a>(world: &'a Cache, deployment: &'a Deployment, now: Now) -> Option<&'a PodCounts> {
     let (metadata, spec) = (&deployment.metadata, &deployment.spec);
     let pod = spec.template.spec.as_ref().filter(|pod| pod.node_name.is_none())?;
@@ -107,7 +106,7 @@ fn movable<'a>(world: &'a Cache, deployment: &'a Deployment, now: Now) -> Option
     (counts == [usize::try_from(spec.replicas?).ok()?; 2]).then_some(tally)
 }
 
-/// The oldest pod of the node with the most, if it should go; and where to.
+/// The oldest pod on the most loaded node and its target node, if it should move.
 fn better_off<'a>(
     world: &'a Cache,
     tally: &'a PodCounts,

@@ -1,8 +1,7 @@
-//! Rolls a workload that asks for it when a ConfigMap or a Secret changes that its pods use.
+//! Config reloader: restarts an opted-in workload when a ConfigMap or Secret that its pods use changes.
 //!
-//! The workload carries a fingerprint of each. When one is another, its template gets a new annotation, as by `kubectl rollout restart`,
-//! in the same write that notes the fingerprint: so one change is one rollout, whoever leads. An object that is seen for the first time,
-//! or that is missing, rolls nothing.
+//! The workload stores a fingerprint of each. When one changes, a single write updates it and annotates the pod template, like `kubectl
+//! rollout restart`, so each change causes one rollout even across leader changes. A newly seen or missing object triggers no rollout.
 
 use std::collections::BTreeMap;
 
@@ -22,12 +21,11 @@ use crate::plan::Plan;
 use crate::workload::annotation;
 
 const COMPONENT: &str = "reloader";
-/// On the workload: the fingerprints, as JSON.
+/// Workload annotation with the fingerprints, as JSON.
 pub(crate) const SEEN: &str = "podium.dev/configuration-seen";
-/// On its template: the revision of the last change that rolled it.
+/// Pod template annotation with the revision of the change that triggered the last rollout.
 const ROLLED: &str = "podium.dev/configuration-revision";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Reloader;
 
@@ -51,7 +49,7 @@ impl Controller for Reloader {
     }
 }
 
-/// The metadata and the template of a workload that asks for this.
+/// The metadata and pod template of a workload that has opted in.
 pub(crate) fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
     let (metadata, template) = match &object.view {
         TypedView::Deployment(it) => (&it.metadata, &it.spec.template),
@@ -68,7 +66,7 @@ fn plan(world: &Cache, workload: &Object) -> Option<Plan> {
     let seen = annotation(metadata, SEEN).and_then(|text| serde_json::from_str(text).ok());
     let seen: BTreeMap<String, String> = seen.unwrap_or_default();
     let mut spec = json!(template.spec);
-    // No container reads these.
+    // Containers do not read image pull secrets.
     spec.as_object_mut()?.remove("imagePullSecrets");
     let (mut present, mut changed) = (BTreeMap::new(), None);
     for (resource, name) in References::of(&spec).each() {
@@ -102,7 +100,7 @@ fn plan(world: &Cache, workload: &Object) -> Option<Plan> {
 }
 
 fn fingerprint(object: &Object) -> Option<String> {
-    // Who may see the workload and not the Secret does not know its uid, and cannot try out passwords.
+    // Salt with the Secret's UID, so that a user who can read only the workload cannot brute-force the contents.
     let salt = if object.key.resource == resources::SECRETS { object.uid() } else { "" };
     let mut print = derived::digest(&[salt, object.view.values()?.digest()]);
     print.truncate(12);

@@ -1,12 +1,11 @@
-//! The ReplicaSet controller: as many pods as the spec says. ReplicationControllers are served alike.
+//! ReplicaSet and ReplicationController controller: maintains the desired number of pods.
 //!
-//! Finished and terminating pods do not count, so a replacement is made as soon as a pod is deleted. Pods are created under
-//! names that are a function of the ReplicaSet's uid and revision and of the pods it has: the same shortage gives the same
-//! names. Which pods go first when there are too many is in [`crate::pod::DeletionRank`].
+//! Finished and terminating pods do not count, so a deleted pod is replaced immediately. Pod names derive from the ReplicaSet's UID,
+//! revision and current pods, so the same shortfall yields the same names. [`crate::pod::DeletionRank`] defines the scale-down order.
 //!
-//! A plan costs what there is to do, however many pods there are: the world keeps count of them.
+//! The cache maintains pod counts, so a reconcile's cost depends on the work to do, not on the number of pods.
 //!
-//! Deliberately elsewhere: restarting containers (the node's), removing the pods of a deleted ReplicaSet (the collector's).
+//! The node restarts containers, and the garbage collector removes a deleted ReplicaSet's pods.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -28,11 +27,10 @@ use crate::workload::ownership::{OwnedPods, Owner, concerned};
 use crate::workload::pods::{BURST, Workload, burst_of};
 use crate::workload::status;
 
-/// The condition of a set whose pods the API does not take.
+/// The condition set when the API server rejects pod creation.
 const FAILURE: &str = "ReplicaFailure";
 const COMPONENT: &str = "replicaset-controller";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaSetController;
 
@@ -142,7 +140,7 @@ fn scale(
     }
 }
 
-/// How many active pods of the same workload (all ReplicaSets of the owner of this one, or this one alone) each node has.
+/// Per-node counts of the workload's active pods: across all ReplicaSets of this one's owner, or in this one alone.
 fn crowds(world: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| world.dependents(uid));

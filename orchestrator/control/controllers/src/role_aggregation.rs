@@ -1,7 +1,7 @@
-//! ClusterRoles that have the rules of others: whoever adds a kind to the cluster adds a role for it, and by its labels `view`, `edit` and
-//! `admin` have the rules, too.
+//! ClusterRole aggregation controller: merges the rules of label-selected roles, for example to extend `view`, `edit` and `admin` to a new
+//! kind.
 //!
-//! A role that is made of others may itself be a part of one. Each change shows the next role, until nothing changes.
+//! Aggregation may be nested. Each update triggers the next until a fixed point is reached.
 
 use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::kinds::rbac::cluster_role::gather;
@@ -13,7 +13,6 @@ use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RoleAggregation;
 
@@ -26,7 +25,7 @@ impl Controller for RoleAggregation {
         if change.key.resource != ClusterRole::RESOURCE {
             return Vec::new();
         }
-        // There are few, and roles change seldom.
+        // Enqueue all aggregated roles: they are few, and roles rarely change.
         let gathers = |role: &ClusterRole| role.aggregation_rule.is_some();
         let all = world.all::<ClusterRole>().filter(|(_, role)| gathers(role));
         all.map(|(key, _)| (**key).clone()).collect()

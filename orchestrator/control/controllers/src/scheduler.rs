@@ -1,25 +1,24 @@
-//! The scheduler: which node each pending pod runs on.
+//! Pod scheduler (the counterpart of kube-scheduler).
 //!
-//! All pending pods are placed in one pass, the most important and then the oldest first, on the nodes' books that each placement is
-//! entered in. Pods that ask for the same stand in one line: what is found out for the first of it holds for the others, and when
-//! one does not fit, the rest are not tried.
+//! One scheduling cycle places all pending pods, by priority and then age, and accounts for each placement as it goes. Pods with identical
+//! requirements share a queue: results for the first apply to the rest, and once one does not fit, the rest are not tried.
 //!
 //! ```text
 //!   pending pod ─► filters, each with its reason ─► scores ─► best node ─► Bind
-//!                       │ no node is left
+//!                       │ no feasible node
 //!                       ▼
-//!        less important pods are evicted, if that makes room
-//!        condition PodScheduled=False and one event, when the message is new
+//!        preempt lower-priority pods, if that helps
+//!        set PodScheduled=False and emit one Event, if the message is new
 //! ```
 //!
-//! Nothing is remembered between passes but the world's books, and how far pods are with [`extenders`]. A pass is made again when a pod or
-//! a node changes in a way that matters ([`Controller::keys_for`]), on a world that has all bindings of the pass before.
+//! The only state between cycles is the cache's node accounting and each pod's progress with [`extenders`]. A relevant pod or node change
+//! ([`Controller::keys_for`]) triggers a new cycle, which sees all bindings of the previous one.
 //!
-//! `pass` goes through the lines, `candidates` has the nodes and what the pass has taken of them, `group` finds the best node for the next
-//! of a line by asking all of them or, where many are to come, by a `shortlist`, in a large cluster of a `sample`; `filter`, `selector`, `spread`, `company`, `volumes` and
-//! `score` say what is allowed and what is good, `shares` which tenant is next, `preemption` who makes room, and `verdict` what users are told.
+//! `pass` runs the cycle, and `candidates` holds the nodes and their reservations. `group` picks the best node by a full scan, from a
+//! `shortlist` for many pods, or from a `sample` in a large cluster. `filter`, `selector`, `spread`, `company`, `volumes` and `score`
+//! filter and score nodes. `shares` orders tenants, `preemption` selects victims, and `verdict` reports failures.
 //!
-//! Each `schedulerName` that is ours has a `profile`. Pods of others are left alone.
+//! Each `schedulerName` served here has a `profile`. Other schedulers' pods are ignored.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
@@ -49,13 +48,12 @@ mod topology_spread;
 mod unschedulable;
 mod volume_binding;
 
-/// Its name; pods that ask for none are its business too.
+/// The default scheduler's name, which also applies to pods without a `schedulerName`.
 pub const NAME: &str = "default-scheduler";
 
-/// Its other name: pods that ask for it fill the fullest nodes first, and are spread only if they say so.
+/// The bin-packing scheduler's name: it prefers the fullest nodes and applies only explicit spread constraints.
 pub const PACKING: &str = "packing-scheduler";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Scheduler;
 
@@ -87,7 +85,7 @@ impl Controller for Scheduler {
         };
         let pending =
             (matters && world.waiting().next().is_some()) || volume_binding::matters(world, change);
-        // The pod of a case may be gone.
+        // A pod with extender state may have been deleted.
         let is_case = !world.cases.0.is_empty()
             && change.sides().any(|it| world.cases.0.contains_key(it.uid()));
         if pending || is_case { vec![Self::key()] } else { Vec::new() }
@@ -102,7 +100,7 @@ impl Controller for Scheduler {
     }
 }
 
-/// The node that one more pod like this would get, if it would be spread and that can be told without asking anybody.
+/// The node that another pod like this would get. `None` for bin-packing profiles and pods that need extenders.
 pub(crate) fn next_node<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a NodeInfo> {
     profile::Profile::of(world, &pod.spec)
         .filter(|it| !it.packs && it.lane(&pod.spec).is_none())?;
@@ -111,7 +109,7 @@ pub(crate) fn next_node<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a NodeIn
     Some(candidates.nodes[node].book)
 }
 
-/// How many pods of our schedulers are on no node: those that may be tried, that have gates, and that fit nowhere.
+/// Counts the built-in schedulers' pending pods: active, gated and unschedulable.
 pub(crate) fn pending(world: &Cache) -> [usize; 3] {
     let mut queues = [0; 3];
     for (name, queue, pods) in world.waiting_counts() {
@@ -122,7 +120,7 @@ pub(crate) fn pending(world: &Cache) -> [usize; 3] {
     queues
 }
 
-/// The nodes, by name, on which a pod would fit if each had a copy in sync of all its replicated volumes.
+/// The nodes, sorted by name, on which a pod would fit if volume replica locations were ignored.
 pub(crate) fn nodes_but_for_copies<'a>(world: &'a Cache, pod: &'a Pod) -> Vec<&'a NodeInfo> {
     let candidates = candidates::Candidates::new(world);
     let mut group = pod_group::PodGroup::new(&candidates, &pod.likeness, &pod.spec);
@@ -131,7 +129,7 @@ pub(crate) fn nodes_but_for_copies<'a>(world: &'a Cache, pod: &'a Pod) -> Vec<&'
     fitting.map(|node| candidates.nodes[node].book).collect()
 }
 
-/// Whether there is a pod to place, or another takes room or a place in a spread otherwise than before.
+/// Whether a change involves a pending pod, or alters a bound pod's resource usage or topology spread.
 fn pod_changed(change: &Change) -> bool {
     let taken = |pod: &Pod| {
         let state = (pod.finished(), pod.terminating());
@@ -142,7 +140,7 @@ fn pod_changed(change: &Change) -> bool {
         || before.and_then(|pod| taken(pod)) != after.and_then(|pod| taken(pod))
 }
 
-/// Whether a node changed in a way that a filter looks at. (Statuses are written for other reasons too.)
+/// Whether a Node change affects any filter. Many status updates do not.
 fn node_changed(change: &Change) -> bool {
     let (Some(before), Some(after)) = (change.before::<Node>(), change.after::<Node>()) else {
         return true;

@@ -1,6 +1,6 @@
-//! Whether labels are selected.
+//! Label selector matching.
 //!
-//! An operator that is not one of Kubernetes' selects nothing; validation refuses it before it gets here.
+//! An unknown operator matches nothing; validation rejects it earlier.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub fn selects(selector: &LabelSelector, labels: Option<&Labels>) -> bool {
         })
 }
 
-/// Whether a selector selects everything, which controllers refuse to own.
+/// Whether a selector is empty and so matches everything. Controllers ignore workloads with such a selector.
 #[must_use]
 pub fn is_empty(selector: &LabelSelector) -> bool {
     selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)

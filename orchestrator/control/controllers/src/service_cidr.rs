@@ -1,11 +1,11 @@
-//! ServiceCIDRs: whether a range gives addresses, and when one that is deleted may go.
+//! ServiceCIDR controller: maintains the `Ready` condition and finalizes deleted ranges.
 //!
 //! ```text
-//!   Ready ── delete ──► Terminating: gives no address any more ── the last address is given back ──► finalizer removed ──► gone
+//!   Ready ── delete ──► Terminating: no new allocations ── last address released ──► finalizer removed ──► gone
 //! ```
 //!
-//! An address that another range holds, too, keeps nobody. Whoever takes an address rests on the range as it was before its deletion,
-//! so all that ever will have one of it are known when the deletion is.
+//! An address that another range also covers does not block deletion. Allocation is conditional on the range not being deleted, so all its
+//! users are known by the time the deletion is observed.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,7 @@ use crate::plan::Plan;
 
 const READY: &str = "Ready";
 
-/// See the module.
+/// The ServiceCIDR controller.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServiceCidrController;
 
@@ -85,7 +85,7 @@ fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
     texts.filter_map(|text| text.parse().ok())
 }
 
-/// A Service whose address is in this range, and in no other that stays.
+/// A Service with a cluster IP in this range and in no other non-terminating range.
 fn user<'a>(world: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'a ObjectKey> {
     let own: Vec<Cidr> = cidrs(range).collect();
     let others = all(world).filter(|(other, _)| other.key != object.key && !other.terminating());
@@ -97,7 +97,7 @@ fn user<'a>(world: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'
     world.all::<Service>().find(|(_, service)| needs(service)).map(|(key, _)| &**key)
 }
 
-/// Says in the condition `Ready` how it is, if it does not say so yet.
+/// Updates the `Ready` condition if it is out of date.
 fn tell(
     object: &Object,
     range: &ServiceCIDR,

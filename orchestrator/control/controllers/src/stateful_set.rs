@@ -1,16 +1,16 @@
-//! The StatefulSet controller: pods called `NAME-0`, `NAME-1`, … that come from the lowest on, and go and are renewed from the highest on.
+//! StatefulSet controller: creates pods `NAME-0`, `NAME-1`, … in ascending order, and deletes and updates them in descending order.
 //!
-//! With `OrderedReady` each of these waits for the one before it, and for every pod that does not serve; with `Parallel` only renewals
-//! wait, for `maxUnavailable`. Pods below the partition are made from the template that all had last.
+//! With `OrderedReady`, each operation waits for the previous one and for all pods to be available. With `Parallel`, only updates wait,
+//! within `maxUnavailable`. Pods below the partition use the current revision.
 //!
-//! An outdated pod that does not serve is replaced without waiting if it has never started, or if its template was taken back before it
-//! reached all. (Kubernetes waits for it until somebody deletes it by hand.)
+//! An outdated pod that is not ready is replaced immediately if it never started, or if its revision was abandoned mid-rollout. (Kubernetes
+//! waits until it is deleted manually.)
 //!
 //! # Invariant
 //!
-//! No name runs twice: a pod is made when the API has none of its name, and the API forgets a pod when its node says that it has ended.
-//! So the pod of a dead machine is not replaced until the machine is back, or its Node is deleted or marked as out of service; unless all
-//! its claims are replicated (`disks::Rescuer`).
+//! At most one pod runs per name: a pod is created only when none of that name exists, and a pod object is removed only when its node
+//! confirms termination. A dead machine's pod is therefore not replaced until the machine returns, or its Node is deleted or marked out of
+//! service, unless all its PVCs are replicated (`disks::Rescuer`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,7 +38,6 @@ use pvcs::Claims;
 
 const COMPONENT: &str = "statefulset-controller";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StatefulSetController;
 
@@ -74,16 +73,16 @@ impl Controller for StatefulSetController {
     }
 }
 
-/// A set as one plan finds it.
+/// The state of a StatefulSet during one reconcile.
 struct StatefulSetSync<'a> {
     workload: Workload<'a>,
     spec: &'a StatefulSetSpec,
     claims: Claims<'a>,
     ordered: bool,
-    /// The ordinals that are to have a pod.
+    /// The ordinals that should have a pod.
     wanted: Range<usize>,
     members: BTreeMap<usize, Member<'a>>,
-    /// The template that all pods had last.
+    /// `currentRevision`: the last fully rolled out template.
     settled: Revision<'a>,
     latest: Revision<'a>,
 }
@@ -100,7 +99,7 @@ impl Member<'_> {
     }
 }
 
-/// The error is what has to be done before.
+/// Reconciles a StatefulSet. `Err` holds a prerequisite plan that must run first.
 fn plan(world: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<Plan, Plan> {
     let (spec, before) = (&set.spec, set.status.clone().unwrap_or_default());
     let owner = Owner { object, selector: &spec.selector };
@@ -146,7 +145,7 @@ fn ordinal(set: &Object, pod: &Pod) -> Option<usize> {
 }
 
 impl StatefulSetSync<'_> {
-    /// Gives every ordinal a pod that can serve. Says whether what comes after this may be done.
+    /// Ensures that every ordinal has a viable pod. Returns whether the next phase may run.
     fn fill(&self, now: Now, plan: &mut Plan) -> bool {
         let burst = burst_of(self.settled.data()).min(burst_of(self.latest.data()));
         for ordinal in self.wanted.clone() {
@@ -162,7 +161,7 @@ impl StatefulSetSync<'_> {
                     );
                 }
                 Some(member) => {
-                    // A claim may have gone before its pod had a node.
+                    // A PVC may have been deleted before its pod was scheduled.
                     if member.pod.phase == Phase::Pending {
                         self.claims.provide(ordinal, plan);
                     }
@@ -183,12 +182,12 @@ impl StatefulSetSync<'_> {
         true
     }
 
-    /// Deletes the pods of other ordinals. Says whether what comes after this may be done.
+    /// Deletes the pods outside the desired ordinals. Returns whether the next phase may run.
     fn shed(&self, plan: &mut Plan) -> bool {
         let surplus =
             self.members.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
         for (ordinal, member) in surplus.take(BURST) {
-            // Of several that do not serve, the last may be the one that the others wait for.
+            // Of several unavailable pods, the highest may be the one that the others are waiting for.
             let others_ail = || self.members.range(..*ordinal).any(|(_, other)| !other.available);
             let waits = self.ordered && member.pod.bound() && !member.available && others_ail();
             if !member.pod.terminating() && (!waits || member.pod.finished()) {
@@ -201,7 +200,7 @@ impl StatefulSetSync<'_> {
         true
     }
 
-    /// Deletes pods of earlier templates, as many as may be missed.
+    /// Deletes outdated pods, within `maxUnavailable`.
     fn renew(&self, plan: &mut Plan) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         let most = share(rolling.and_then(|it| it.max_unavailable.as_ref()), self.wanted.len());

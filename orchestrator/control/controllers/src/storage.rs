@@ -1,21 +1,21 @@
-//! Claims and their volumes: who gets which, how long they stay, and which node may open them.
+//! PersistentVolume (PV) and PersistentVolumeClaim (PVC) controllers: binding, reclaiming and attach/detach.
 //!
 //! ```text
-//!   claim   Pending ──► Bound ──► (Lost)                 `binding`: the volume names the claim first, then the claim the volume
-//!   volume  Available ──► Bound ──► Released ──► (Failed)  `reclaiming`; the provisioner deletes
-//!   node    wanted ──► attached ──► listed ──► in use     `attaching`, and the same way back
+//!   PVC   Pending ──► Bound ──► (Lost)                    `binding`: first the PV references the PVC, then the PVC the PV
+//!   PV    Available ──► Bound ──► Released ──► (Failed)   `reclaiming`; the provisioner deletes
+//!   node  wanted ──► attached ──► listed ──► in use       `attaching`; detach is the reverse
 //! ```
 //!
-//! `protection` keeps what is in use from being deleted, and `ephemeral` makes the claims that live as long as a pod. For a claim that
-//! waits for its first pod, the scheduler chooses volume or node (`scheduler::volumes`). Making, growing and deleting bytes is the work of
-//! drivers, ours or others', which are told by the annotations of [`podium_types::storage`].
+//! `protection` blocks deletion of objects in use, and `ephemeral` creates the PVCs of generic ephemeral volumes. For a
+//! WaitForFirstConsumer PVC, the scheduler chooses the PV or node (`scheduler::volumes`). Built-in or third-party drivers provision, expand
+//! and delete storage, driven by the annotations in [`podium_types::storage`].
 //!
 //! # Invariants
 //!
-//! - **A volume has one claim.** `claimRef` is written only over the revision that had none, and once the claim has had the volume, only an
-//!   administrator takes it away.
-//! - **A volume for one writer is listed by one node.** It leaves `status.volumesAttached` of a Node only over a revision in which it is
-//!   not in use, and enters another's after that. A replicated one also leaves a node that is lost.
+//! - **A PV has one PVC.** `claimRef` is written only over a revision that had none. Once the PVC has been bound, only an administrator
+//!   removes it.
+//! - **A single-writer volume is attached to one node.** It leaves a Node's `status.volumesAttached` only over a revision in which it is
+//!   not in use, and is added to another's afterwards. A replicated volume also leaves a lost node.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
@@ -46,12 +46,12 @@ pub use reclaim::Reclaimer;
 pub(crate) use views::read;
 pub use views::{Attachment, Capacity, Claim, Class, Driver, NodeDrivers, Volume};
 
-/// Where the claim of this name is.
+/// The key of a PVC.
 pub(crate) fn claim_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, namespace, name)
 }
 
-/// The claims of a pod that are there and that it may use.
+/// The existing PVCs that a pod references and may use.
 pub(crate) fn claims_of<'a>(world: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a Claim> {
     pod.spec.claims.iter().filter_map(move |wanted| {
         let claim: &Claim = world.named::<Claim>(&pod.key.namespace, &wanted.name)?;
@@ -59,7 +59,7 @@ pub(crate) fn claims_of<'a>(world: &'a Cache, pod: &'a Pod) -> impl Iterator<Ite
     })
 }
 
-/// The pods on nodes that have a claim, until their nodes have said that they have ended.
+/// The bound pods that use a PVC, until their nodes confirm termination.
 pub(crate) fn users<'a>(world: &'a Cache, claim: &'a Claim) -> impl Iterator<Item = &'a Pod> {
     let has_it = move |pod: &&Pod| {
         pod.spec.claims.iter().any(|it| it.name == claim.head.key.name && claim.serves(it))
@@ -68,23 +68,23 @@ pub(crate) fn users<'a>(world: &'a Cache, claim: &'a Claim) -> impl Iterator<Ite
     naming.filter(|pod| pod.bound() && !pod.is_shut_down()).filter(has_it)
 }
 
-/// Whether somebody has said that a node has nothing open: its Node is deleted, or it is silent and out of service.
+/// Whether a node has been declared shut down: its Node is deleted, or is not Ready and tainted out-of-service.
 pub(crate) fn is_off(node: Option<&Node>) -> bool {
     node.is_none_or(|node| {
         !filter::ready(node) && taint::all(node).any(|taint| taint.key == OUT_OF_SERVICE)
     })
 }
 
-/// The volumes that a node may open, by their unique names.
+/// The unique volume names in a Node's `status.volumesAttached`.
 pub(crate) fn listed(node: &Node) -> impl Iterator<Item = &str> {
     let all = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
     all.map(|volume| volume.name.as_str())
 }
 
-/// Something to tell about an object: how bad, the reason, and the message.
+/// The severity, reason and message of an Event.
 type EventMessage = (Severity, &'static str, String);
 
-/// Tells why something waits, unless an Event says so already.
+/// Emits an Event that explains a wait, unless that Event already exists.
 pub(crate) fn tell(
     world: &Cache,
     about: &ObjectKey,

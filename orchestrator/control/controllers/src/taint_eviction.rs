@@ -1,15 +1,15 @@
-//! Eviction by taints: pods leave a node whose `NoExecute` taints they do not tolerate, or no longer tolerate.
+//! Taint eviction controller: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 //!
-//! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction delay](crate::node_health::eviction_delay),
-//! which takes the place of Kubernetes' default toleration. The old pod stays, terminating,
-//! until its node confirms that it has ended or the Node is removed: nobody else can know.
+//! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction
+//! delay](crate::node_health::eviction_delay), which replaces Kubernetes' default toleration. The pod stays terminating until its node
+//! confirms termination or the Node is removed, since nothing else proves that it has stopped.
 //!
-//! On a machine that reboots for its upgrade, pods that nobody manages stay and start again after it: nobody would make them anew. Those
-//! of controllers have left it before.
+//! On a machine rebooting for an upgrade, unmanaged pods stay and restart afterwards, because nothing would recreate them. Managed pods
+//! have already been drained.
 //!
-//! `tolerationSeconds` are counted by both clocks, and both have to agree: on the leader's monotonic clock since it knows of
-//! the taint, so that no clock that is set evicts anybody; and since the pod was made, so that a pod that came to a tainted
-//! node knowingly gets its time. A new leader counts anew.
+//! `tolerationSeconds` must elapse twice over: on the leader's monotonic clock since it observed the taint, so that a clock change evicts
+//! nothing; and since the pod's creation, so that a pod placed on an already tainted node gets its full time. A new leader restarts the
+//! count.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::scheduler::filter::covers;
 
 const COMPONENT: &str = "taint-eviction-controller";
 
-/// See the module. Its keys are Nodes.
+/// The taint eviction controller, keyed by Node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TaintEviction;
 
@@ -79,19 +79,19 @@ impl Controller for TaintEviction {
     }
 }
 
-/// For how long a node has had a taint.
+/// The time for which a node has had a taint.
 fn since(world: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
     match world.judgement(node) {
         Some(judgement) => {
             let at = judgement.tainted.get(&taint.key).copied();
             at.map_or(Duration::ZERO, |at| now.monotonic.saturating_sub(at))
         }
-        // Nobody keeps time here; the taint says when it was set.
+        // Without health monitoring, use the taint's `timeAdded`.
         None => taint.time_added.as_ref().map_or(Duration::ZERO, |at| elapsed(at.0, now)),
     }
 }
 
-/// How long a pod may still stay under these taints; `None` for ever.
+/// The time for which a pod may still stay under these taints; `None` for unlimited.
 fn remaining(
     pod: &Pod,
     taints: &[&Taint],
@@ -113,7 +113,7 @@ fn remaining(
     taints.iter().filter_map(left).min()
 }
 
-/// `tolerationSeconds`; `None` for ever.
+/// `tolerationSeconds`; `None` for unlimited.
 fn seconds(toleration: &Toleration) -> Option<Duration> {
     let seconds = toleration.toleration_seconds?;
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or_default()))

@@ -1,25 +1,24 @@
-//! The leader's part of the built-in drivers `local.podium.dev`, `replicated.podium.dev` and `nfs.podium.dev`: what the sidecars of a CSI driver would do.
+//! Controllers of the built-in storage drivers `local.podium.dev`, `replicated.podium.dev` and `nfs.podium.dev` (the counterpart of the CSI
+//! sidecars).
 //!
 //! ```text
-//!   claim ──► Allotment ──(its node makes it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume gone
+//!   PVC ──► Allotment ──(node allocates it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume deleted
 //! ```
 //!
-//! A volume of `replicated` has a ReplicatedVolume in the place of its Allotment; what only such a one needs is in `replicated`.
+//! A replicated volume has a ReplicatedVolume instead of an Allotment; its additional controllers are in `replicated`.
 //!
-//! | controller | its keys | job |
-//! |---|---|---|
-//! | [`Provisioner`] | claims without a volume | orders the bytes, then makes the volume |
-//! | [`Resizer`] | claims with one | grows it, and says when its bytes are lost |
-//! | [`Deleter`] | volumes | deletes the Allotment of one that is released, then the volume |
-//! | [`Snapshotter`] | VolumeSnapshotContents | both of these for snapshots |
-//! | [`VolumeLifecycle`] | Allotments and ReplicatedVolumes | the only one that orders bytes to be erased |
-//! | [`CapacityController`] | classes and nodes | tells the scheduler of each machine's room |
+//! - [`Provisioner`], keyed by unbound PVC: requests storage, then creates the PV.
+//! - [`Resizer`], keyed by bound PVC: expands the volume and reports data loss.
+//! - [`Deleter`], keyed by PV: deletes a released PV's Allotment, then the PV.
+//! - [`Snapshotter`], keyed by VolumeSnapshotContent: provisions and deletes snapshots.
+//! - [`VolumeLifecycle`], keyed by Allotment and ReplicatedVolume: the only controller that requests erasure.
+//! - [`CapacityController`], keyed by StorageClass and node: publishes free capacity for the scheduler.
 //!
 //! # Invariants
 //!
-//! - Bytes are erased when their Allotment is deleted, no volume or snapshot holds it, and no copy of it is being made.
-//! - An Allotment is deleted by a policy `Delete`, by an administrator, or because it never got as far as being used.
-//! - A claim that has had a volume gets no other.
+//! - Data is erased when its Allotment is deleted, no PV or snapshot references it, and no clone of it is in progress.
+//! - An Allotment is deleted by the reclaim policy `Delete`, by an administrator, or because it was never used.
+//! - A PVC that has had a volume never gets another.
 
 mod backing;
 mod capacity;
@@ -56,9 +55,9 @@ pub use snapshotter::Snapshotter;
 use backing::BackingVolume;
 
 const DRIVERS: [&str; 3] = [LOCAL_DRIVER, REPLICATED_DRIVER, NFS_DRIVER];
-/// Keeps an Allotment until its bytes are erased.
+/// Finalizer that keeps an Allotment until its data is erased.
 const BYTES_PROTECTION: &str = "podium.dev/bytes";
-/// Keeps a volume until its policy is carried out. The name is that of Kubernetes' provisioners.
+/// Finalizer that keeps a PV until its reclaim policy has been applied. Same name as in Kubernetes' external-provisioner.
 const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) fn is_built_in(driver: &str) -> bool {
@@ -70,12 +69,12 @@ fn is_on_disks(driver: &str) -> bool {
     [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&driver)
 }
 
-/// The handle of the volume that is made for a claim, and its name.
+/// The name and volume handle of the PV provisioned for a PVC.
 fn handle_for(claim: &Claim) -> String {
     format!("pvc-{}", claim.head.uid)
 }
 
-/// A machine that has left can come back only after a reset.
+/// Whether a machine has left the cluster. It can rejoin only after a reset.
 fn has_left(world: &Cache, node: &str) -> bool {
     world.node(node).is_none() && world.named::<Machine>("", node).is_none()
 }
@@ -88,12 +87,12 @@ fn allotment<'a>(world: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotm
     world.whole::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
 }
 
-/// The name of a volume's Allotment, if it is of a built-in driver.
+/// The name of a PV's Allotment, if the PV uses a built-in driver.
 fn handle_of(volume: &Volume) -> Option<&str> {
     volume.csi.as_ref().filter(|(driver, _)| is_built_in(driver)).map(|(_, handle)| handle.as_str())
 }
 
-/// The volumes with this handle: one, unless an administrator has made more.
+/// The PVs with this handle: one, unless an administrator created more.
 fn volumes_of<'a>(world: &'a Cache, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
     unique_names(handle).flat_map(move |name| world.linked::<Volume>(&IndexKey::Called(name)))
 }
@@ -103,7 +102,7 @@ fn unique_names(handle: &str) -> impl Iterator<Item = String> {
     DRIVERS.into_iter().map(move |driver| format!("kubernetes.io/csi/{driver}^{handle}"))
 }
 
-/// The bytes whose standing may differ by a change: themselves, or those of a node that has come, gone, or begun or ceased to be Ready.
+/// The backing objects that a change may affect: the changed one, or those of a node that was added, removed or changed readiness.
 fn touched<'a>(world: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
     let name = change.key.name.as_str();
     let mut all: Vec<_> =
@@ -127,7 +126,7 @@ fn readiness_changed(change: &Change) -> bool {
     ready(change.before()) != ready(change.after())
 }
 
-/// Who makes and removes folders of servers: any node that is Ready, and a voter before others.
+/// Chooses the node that creates and removes NFS directories: any Ready node, preferably a voter.
 fn messenger(world: &Cache) -> Option<&str> {
     let ready = world.all::<Node>().filter(|(_, node)| filter::ready(node));
     let votes = |node: &Node| {
@@ -139,7 +138,7 @@ fn messenger(world: &Cache) -> Option<&str> {
     ready.min_by_key(|(_, node)| !votes(node)).map(|(key, _)| key.name.as_str())
 }
 
-/// The step that makes an Allotment or a ReplicatedVolume.
+/// The step that creates an Allotment or a ReplicatedVolume.
 fn order<Kind: Typed>(name: &str, spec: &impl Serialize) -> Step {
     let object = json!({
         "apiVersion": "podium.dev/v1", "kind": Kind::KIND,

@@ -1,14 +1,15 @@
-//! Snapshots of volumes, for any driver: what Kubernetes' snapshot controller does.
+//! VolumeSnapshot controllers for any driver (the counterpart of Kubernetes' snapshot-controller).
 //!
 //! ```text
-//!   claim ◄──source── VolumeSnapshot ◄──bound──► VolumeSnapshotContent ◄── the driver takes it, and says how it stands
-//!                           └─ VolumeSnapshotClass: which driver, and whether the bytes go with the snapshot
+//!   PVC ◄──source── VolumeSnapshot ◄──bound──► VolumeSnapshotContent ◄── the driver takes the snapshot and reports status
+//!                         └─ VolumeSnapshotClass: driver and deletion policy
 //! ```
 //!
-//! [`SnapshotController`] binds the two and tells the snapshot what the content says; [`SnapshotProtection`] keeps contents and source
-//! claims for as long as they are needed. Names of finalizers and annotations are those that the sidecar `csi-snapshotter` goes by.
+//! [`SnapshotController`] binds the two and copies the content's status to the snapshot. [`SnapshotProtection`] keeps contents and source
+//! PVCs while they are needed. Finalizers and annotations are those of the `csi-snapshotter` sidecar.
 //!
-//! Invariant: a snapshot has a content only if the two name each other, the content by the uid. So nobody restores what is another's.
+//! Invariant: a snapshot is bound only if it and its content reference each other, the content by UID. A user therefore cannot restore
+//! another user's snapshot.
 
 mod binding;
 mod protection;
@@ -23,7 +24,7 @@ use crate::object::{Object, TypedView};
 pub use binding::SnapshotController;
 pub use protection::SnapshotProtection;
 
-/// Of the three kinds.
+/// The API group of the three snapshot kinds.
 pub const GROUP: &str = "snapshot.storage.k8s.io";
 /// VolumeSnapshots.
 pub const SNAPSHOTS: GroupResource = GroupResource::new(GROUP, "volumesnapshots");
@@ -32,12 +33,12 @@ pub const CONTENTS: GroupResource = GroupResource::new(GROUP, "volumesnapshotcon
 /// VolumeSnapshotClasses.
 pub const CLASSES: GroupResource = GroupResource::new(GROUP, "volumesnapshotclasses");
 
-/// Keeps a content until its driver has carried out its policy. The driver takes it away.
+/// Finalizer that keeps a content until the driver has applied its deletion policy. The driver removes it.
 pub(crate) const CONTENT_PROTECTION: &str =
     "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
-/// Keeps a claim until the snapshots of it are taken.
+/// Finalizer that keeps a PVC until its snapshots have been taken.
 const SOURCE_PROTECTION: &str = "snapshot.storage.kubernetes.io/pvc-as-source-protection";
-/// On a content: its snapshot is deleted.
+/// Annotation on a content whose snapshot has been deleted.
 const RELEASED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
 
 /// Whether objects of a resource are kept as [`TypedView::Snapshotting`].
@@ -50,7 +51,7 @@ fn json_of<'a>(object: &'a Object, resource: &GroupResource) -> Option<&'a Value
     (object.key.resource == *resource).then_some(json)
 }
 
-/// A text that is there and not empty.
+/// The string at `path`, if present and non-empty.
 fn text<'a>(json: &'a Value, path: &[&str]) -> Option<&'a str> {
     str_at(json, path).filter(|text| !text.is_empty())
 }
@@ -75,12 +76,12 @@ impl<'a> Snapshot<'a> {
         world.of_in(&SNAPSHOTS, namespace).filter_map(Self::of)
     }
 
-    /// The claim that it is to be taken of.
+    /// The name of the source PVC.
     fn claim(&self) -> Option<&'a str> {
         text(self.json, &["spec", "source", "persistentVolumeClaimName"])
     }
 
-    /// The content that it has or waits for. Once it has had one, its source has no say.
+    /// The key of the bound or expected content. Once the snapshot is bound, `spec.source` is ignored.
     fn content_key(&self) -> ObjectKey {
         let named =
             self.bound_name().or(text(self.json, &["spec", "source", "volumeSnapshotContentName"]));
@@ -93,7 +94,7 @@ impl<'a> Snapshot<'a> {
         text(self.json, &["status", "boundVolumeSnapshotContentName"])
     }
 
-    /// Its content, if the two name each other.
+    /// The snapshot's content, if the two reference each other.
     pub(crate) fn bound(&self, world: &'a Cache) -> Option<Content<'a>> {
         let content = Content::of(world.object(&self.content_key())?)?;
         (content.snapshot_uid() == Some(self.object.uid())).then_some(content)
@@ -125,13 +126,13 @@ impl<'a> Content<'a> {
         text(self.json, &["spec", "driver"]).unwrap_or_default()
     }
 
-    /// What its driver calls the snapshot, once there is one.
+    /// The driver's snapshot handle, once it exists.
     pub(crate) fn handle(&self) -> Option<&'a str> {
         let given = text(self.json, &["spec", "source", "snapshotHandle"]);
         text(self.json, &["status", "snapshotHandle"]).or(given)
     }
 
-    /// What its driver calls the volume that it is to be taken of.
+    /// The driver's handle of the source volume.
     pub(crate) fn volume_handle(&self) -> Option<&'a str> {
         text(self.json, &["spec", "source", "volumeHandle"])
     }
@@ -140,17 +141,17 @@ impl<'a> Content<'a> {
         bool_at(self.json, &["status", "readyToUse"])
     }
 
-    /// Whether no snapshot has it, or has it any more.
+    /// Whether the content is unbound or its snapshot has been deleted.
     pub(crate) fn is_released(&self) -> bool {
         self.snapshot_uid().is_none() || object::annotation(self.json, RELEASED).is_some()
     }
 
-    /// Whether its bytes are to go.
+    /// Whether the snapshot data should be erased.
     pub(crate) fn is_due(&self) -> bool {
         self.object.terminating() && self.is_released() && self.goes_with_snapshot()
     }
 
-    /// The step by which a driver says why it is not ready, unless it has.
+    /// The step that records a driver error, unless it is already recorded.
     pub(crate) fn fail(&self, why: &str, now: Now) -> Option<Step> {
         fail(self.object, self.json, why, now)
     }
@@ -174,7 +175,7 @@ impl<'a> Content<'a> {
     }
 }
 
-/// Snapshots and contents tell of errors alike.
+/// Sets `status.error`, which has the same form on snapshots and contents.
 fn fail(object: &Object, json: &Value, why: &str, now: Now) -> Option<Step> {
     let status = json!({"readyToUse": false, "error": {"message": why, "time": now.time()}});
     (json["status"]["error"]["message"] != why)

@@ -1,30 +1,29 @@
-//! Who votes in the store: from its members as their leader knows them, the machines there are and the time, at most one next change
-//! of the membership.
+//! Automatic Raft membership management: selects the voters (control-plane members) and proposes at most one membership change at a time.
 //!
 //! ```text
-//!   members of the store ──┐
-//!   Machines and Nodes ────┼──► Council::look ──► who should vote? ──► one step towards that, or none ──► podium_lead
-//!   who is heard ──────────┘       remembers since when each is here or away
+//!   Raft members ────────┐
+//!   Machines and Nodes ──┼──► desired voters ──► one step towards them, or none ──► executed by the leader
+//!   node health ─────────┘    (tracks how long each machine has been up or down)
 //! ```
 //!
-//! A seat changes hands in three steps: a machine gets the log, it catches up, and then one change lets it vote and takes the vote
-//! from another. That change is a joint one, in which the voters before and after must agree, so there are never four of three.
+//! A voter is replaced in three steps: a machine becomes a learner, it catches up, and one change promotes it and removes the old voter.
+//! That change uses joint consensus, so a three-voter cluster never has four.
 //!
 //! # Rules
 //!
-//! - Three vote, and five from five machines on that may; fewer if it is said so. A cluster that was founded by one stays with one
-//!   until there are three. Two vote only where two have founded the cluster, or where a third was expelled and nobody can take its seat.
-//! - Who may vote stands in the Machine's `spec.voting`, which no node writes. A voter about which nothing is said stays one.
-//! - A change must let more machines die than before, or at least one. So a voter that has to leave stays until there is somebody for
-//!   its seat; only one that is expelled does not.
-//! - A voter that is away for [`VoterTimeouts::away`] has lost its seat, if there is somebody for it; one that is cordoned, for
-//!   [`VoterTimeouts::maintenance`]. Who comes back finds the seat taken: nobody who sits well gets up for another.
-//! - Voters are spread over zones, as far as that is possible: when a seat is given, and when all has been well for
-//!   [`VoterTimeouts::steady`].
-//! - A machine whose disk is failing is as one that shall not vote, and lets another lead at once.
-//! - A leader does not take its own vote: another leads first.
+//! - There are three voters, or five with at least five eligible machines, unless fewer are configured. A cluster bootstrapped with one
+//!   voter keeps one until it has three machines. Two voters occur only after bootstrapping with two, or when a third was expelled without
+//!   a replacement.
+//! - Eligibility is the Machine's `spec.voting`, which nodes cannot write. A voter with that field unset stays a voter.
+//! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter therefore stays until it has a
+//!   replacement; an expelled one does not.
+//! - A voter that is down for [`VoterTimeouts::away`], or [`VoterTimeouts::maintenance`] if cordoned, is replaced if a candidate exists. On
+//!   its return it does not displace a healthy voter.
+//! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for [`VoterTimeouts::steady`].
+//! - A machine with a failing disk is treated as demoted, and transfers leadership immediately.
+//! - A leader transfers leadership before it is removed.
 //!
-//! A council lives as long as a term. A new leader counts anew for how long somebody is away.
+//! The state lasts for one term: a new leader restarts the downtime counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,72 +40,72 @@ pub use candidate::{VoterCandidate, contenders, corrections};
 use crate::planted_bugs::{self, Bug};
 use selection::{Participant, Selection};
 
-/// A member of the store, as its leader knows it.
+/// A Raft member, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its public identity key, as Machines have it.
+    /// The public identity key, in the form used by Machines.
     pub key: String,
-    /// Whether it votes.
+    /// Whether the member is a voter rather than a learner.
     pub votes: bool,
-    /// Whether it answers the leader, and holds nearly all that the leader has.
+    /// Whether the member responds to the leader and is nearly caught up.
     pub follows: bool,
 }
 
-/// All who get the log.
+/// The Raft membership: voters and learners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Members {
-    /// Which of them leads.
+    /// The leader's member ID.
     pub leader: u64,
-    /// By their ids in the store.
+    /// Keyed by member ID.
     pub all: BTreeMap<u64, Member>,
-    /// An earlier leader has left a change half-way: two sets of voters must agree.
+    /// Whether a previous leader left the cluster in a joint configuration.
     pub unsettled: bool,
 }
 
-/// What is to be done next.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// End the change that was left half-way.
+    /// Complete the pending joint configuration.
     Settle,
-    /// Give this machine the log, without a vote.
+    /// Add a machine as a learner.
     Learn {
-        /// What it is called.
+        /// The machine's name.
         name: String,
-        /// Its public identity key, as its Machine has it.
+        /// The machine's public identity key.
         key: String,
     },
-    /// Have another lead before the leader loses its vote.
+    /// Transfer leadership before the leader is removed.
     HandOver {
-        /// Who is to lead.
+        /// The new leader's member ID.
         to: u64,
     },
-    /// Let exactly these vote; all of them have the log. Who has voted and is not among them is no member any more.
+    /// Make exactly these existing members the voters. Other former voters leave the membership.
     Elect {
-        /// Their ids.
+        /// The new voters' member IDs.
         voters: BTreeSet<u64>,
-        /// The names of those who get a vote.
+        /// The names of the promoted machines.
         enter: Vec<String>,
-        /// The names of those who lose it.
+        /// The names of the removed voters.
         leave: Vec<String>,
     },
-    /// Give a member without a vote the log no longer.
+    /// Remove a learner.
     Dismiss {
-        /// Which.
+        /// The learner's member ID.
         member: u64,
     },
 }
 
-/// How long the cluster waits for machines.
+/// Timeouts for membership changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VoterTimeouts {
-    /// A voter that was away for so long has lost its seat. Servers take up to five minutes to boot, and those with much memory more;
-    /// while one is away, three voters bear no death.
+    /// The downtime after which a voter is replaced. Servers take up to five minutes to boot, longer with much memory; meanwhile a
+    /// three-voter cluster tolerates no further failure.
     pub away: Duration,
-    /// The same for one that is cordoned: somebody works on it, and knows.
+    /// The downtime after which a cordoned voter, which is under planned maintenance, is replaced.
     pub maintenance: Duration,
-    /// Nobody has to be moved in a hurry who sits well. What has been so for as long is no accident.
+    /// The stable period required before a healthy voter is moved, which is never urgent.
     pub steady: Duration,
-    /// Whoever is told to take the log starts its program anew, and is not heard for a while.
+    /// The grace period for a new learner, which restarts its daemon and is briefly unreachable.
     pub entering: Duration,
 }
 
@@ -121,16 +120,16 @@ impl Default for VoterTimeouts {
     }
 }
 
-/// More voters make every write slower and bear no more than two deaths at a time that a careful operator would not.
+/// The default maximum number of voters. Five tolerate two simultaneous failures, and more would slow every write.
 const MOST: usize = 5;
 
-/// What the leader of one term knows of the attendance of machines, and decides by.
+/// The voter selector of one leadership term, which tracks each machine's availability.
 #[derive(Debug, Clone)]
 pub struct VoterSelector {
     patience: VoterTimeouts,
-    /// No voter loses its seat sooner than its pods.
+    /// A voter is never replaced before its pods are evicted.
     eviction_delay: Duration,
-    /// The most voters.
+    /// The maximum number of voters.
     most: usize,
     /// By identity key.
     attendance: BTreeMap<String, Presence>,
@@ -143,7 +142,7 @@ struct Presence {
 }
 
 impl VoterSelector {
-    /// One that has seen nobody. `most`: there shall not be more voters; the usual number if nothing is said.
+    /// Creates a selector with no history. `most` overrides the default maximum number of voters.
     #[must_use]
     pub fn new(patience: VoterTimeouts, most: Option<usize>) -> Self {
         let most = most.unwrap_or(MOST).max(1);
@@ -155,7 +154,7 @@ impl VoterSelector {
         self.eviction_delay = delay;
     }
 
-    /// Looks who is there, and says what to do. What it said before has been done by now, or failed.
+    /// Updates availability and returns the next change. The previous change must have completed or failed.
     pub fn look(
         &mut self,
         members: &Members,
@@ -175,7 +174,7 @@ impl VoterSelector {
         .next()
     }
 
-    /// Everybody who is a member or a machine, with how long they have been here or away.
+    /// Merges members and machines, each with the duration of its current availability state.
     fn people(
         &mut self,
         members: &Members,

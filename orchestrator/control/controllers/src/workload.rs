@@ -1,10 +1,10 @@
-//! What every controller of a workload does, said once.
+//! Helpers shared by the workload controllers.
 //!
-//! - [`ownership`]: which pods and other objects are a workload's, by selector and owner reference; adopting and releasing.
-//! - [`counts`]: how many of its pods serve, from the world's tallies.
-//! - [`pods`]: pods made from a template under names that follow from the decision, pods deleted, and what users are told of both.
-//! - [`history`]: the templates that it has had, as ControllerRevisions.
-//! - [`status`]: a status, written only if it is another, and not at every pod of thousands.
+//! - [`ownership`]: matching by selector and owner reference; adoption and release.
+//! - [`counts`]: replica counts from the cache's aggregates.
+//! - [`pods`]: pod creation with deterministic names, pod deletion, and their Events.
+//! - [`history`]: template history as ControllerRevisions.
+//! - [`status`]: status updates, skipped if unchanged and batched during churn.
 
 pub(crate) mod counts;
 pub(crate) mod history;
@@ -14,7 +14,7 @@ pub(crate) mod status;
 
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// An annotation of an object that is kept whole.
+/// Reads an annotation of a fully cached object.
 pub(crate) fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }

@@ -1,4 +1,4 @@
-//! Whole behaviours: all controllers and the driver, on the API as it ships over a store in memory.
+//! Integration tests: all controllers and the driver against the production API pipeline and an in-memory store.
 
 mod control {
     mod addresses;
@@ -56,7 +56,7 @@ mod support {
 use support::cluster::Cluster;
 use support::objects;
 
-/// A cluster with the namespace `default` and nodes of 2 CPUs and room for 20 pods.
+/// A cluster with the `default` namespace and nodes with 2 CPUs and 20 pod slots.
 fn cluster(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.put(objects::namespace("default"));
@@ -67,7 +67,7 @@ fn cluster(nodes: usize) -> Cluster {
     cluster
 }
 
-/// Nothing is left to do, and no promise was broken.
+/// Asserts that the controllers have converged and no invariant was violated.
 #[track_caller]
 fn assert_at_rest(cluster: &Cluster) {
     let unfinished = cluster.unfinished();

@@ -1,7 +1,7 @@
-//! Asking the scheduler's extenders, in the protocol of `k8s.io/kube-scheduler/extender/v1`: a POST of JSON for each verb.
+//! Scheduler extender client for the `k8s.io/kube-scheduler/extender/v1` protocol: one JSON POST per verb.
 //!
-//! Its types have no names for JSON, so they travel as Go calls them, and Go reads them in any case of letters: extenders answer with
-//! whichever their authors have seen.
+//! The Go types have no JSON tags, so requests use the Go field names. Go decodes case-insensitively, so extenders respond in varying
+//! cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-/// An answer may have what was sent twice over, as Go writes fields that say nothing, and so much more for reasons.
+/// The response size allowed for reasons, on top of twice the request size (Go also writes empty fields).
 const ANSWER_BYTES: usize = 1024 * 1024;
-/// The most points of a node.
+/// The maximum extender score of a node.
 const MOST_POINTS: i64 = 10;
-/// What extenders say goes into a condition and an event of the pod: so many texts of so many letters.
+/// Limits on the number and length of extender messages, which go into a pod condition and an Event.
 const MOST_REASONS: usize = 4;
 const MOST_LETTERS: usize = 200;
 
@@ -72,7 +72,7 @@ struct BindingResult {
     error: Option<String>,
 }
 
-/// Ends within the time-outs of the extenders.
+/// Sends an extender request. Completes within the extenders' timeouts.
 pub(crate) async fn ask(pipeline: Pipeline, question: ExtenderRequest) -> ExtenderResponse {
     let asking = ExtenderClient { pipeline: &pipeline, pod: &question.pod };
     let outcome = match &question.task {
@@ -87,7 +87,7 @@ pub(crate) async fn ask(pipeline: Pipeline, question: ExtenderRequest) -> Extend
     question.answer(outcome)
 }
 
-/// What it comes to that an extender has failed; nothing if it is ignorable.
+/// The outcome of an extender failure; `None` if the extender is ignorable.
 fn failure(extender: &Extender, deed: &str, why: &str) -> Option<Outcome> {
     let message = format!("the extender {:?} has failed to {deed}: {}", extender.name, short(why));
     tracing::debug!(message);
@@ -104,7 +104,7 @@ struct ExtenderClient<'a> {
 }
 
 impl ExtenderClient<'_> {
-    /// All filter, each what those before it have left; then all give points. Who fails at that gives none, as in Kubernetes.
+    /// Runs the filters in sequence, then all prioritizers. A failed prioritizer contributes no score, as in Kubernetes.
     async fn advise(&self, extenders: &[Extender], nodes: &[Arc<str>]) -> Outcome {
         let nodes = nodes.iter().map(|node| (Arc::clone(node), 0)).collect();
         let mut advice = ExtenderScores { nodes, reasons: BTreeMap::new() };
@@ -122,7 +122,11 @@ impl ExtenderClient<'_> {
                 && advice.nodes.len() > 1
                 && let Err(why) = self.prioritize(extender, &mut advice).await
             {
-                tracing::debug!(extender = extender.name, why = short(&why), "gives no points");
+                tracing::debug!(
+                    extender = extender.name,
+                    why = short(&why),
+                    "extender failed to prioritize nodes; ignoring its scores"
+                );
             }
         }
         Outcome::Advised(advice)
@@ -143,7 +147,9 @@ impl ExtenderClient<'_> {
             }
         };
         if let Some(other) = passed.iter().find(|name| !advice.nodes.contains_key(name.as_str())) {
-            return Err(format!("it names the node {other:?}, which it was not asked about"));
+            return Err(format!(
+                "the response contains node {other:?}, which was not in the request"
+            ));
         }
         let failed = [said.failed_and_unresolvable_nodes, said.failed_nodes];
         let ExtenderScores { nodes, reasons } = advice;
@@ -181,7 +187,7 @@ impl ExtenderClient<'_> {
         said.error.filter(|error| !error.is_empty()).map_or(Ok(()), Err)
     }
 
-    /// The pod and the nodes that are left, as the API shows them.
+    /// Builds the request body from the pod and the remaining nodes, as the API serves them.
     async fn arguments(
         &self,
         extender: &Extender,
@@ -227,6 +233,6 @@ impl ExtenderClient<'_> {
         let answer = self.pipeline.outside().callbacks.post(&callee, body.into(), patience).await;
         let answer = answer.map_err(|error| error.to_string())?;
         serde_json::from_slice(&answer)
-            .map_err(|error| format!("its answer makes no sense: {error}"))
+            .map_err(|error| format!("cannot decode the response: {error}"))
     }
 }

@@ -1,4 +1,4 @@
-//! Tells the driver while a run waits for a server of others or an expression, so that those which hang do not take the places of all runs.
+//! Wait tracking: notifies the driver while a run waits for a webhook or expression, so that hung calls cannot occupy all run slots.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +14,7 @@ use podium_controllers::driver::{Input, RunId};
 use podium_types::validation::Cause;
 use serde_json::Value;
 
-/// The same pipeline for one run, which says when it begins to wait and when that is over.
+/// Wraps the pipeline for one run, to report when the run starts and stops waiting.
 pub(crate) fn telling(pipeline: Pipeline, run: RunId, tell: UnboundedSender<Input>) -> Pipeline {
     let outside = pipeline.outside().clone();
     let telling = Arc::new(WaitNotifier { outside, run, calls: AtomicUsize::new(0), tell });
@@ -24,7 +24,7 @@ pub(crate) fn telling(pipeline: Pipeline, run: RunId, tell: UnboundedSender<Inpu
 struct WaitNotifier {
     outside: ExternalServices,
     run: RunId,
-    /// Those under way.
+    /// The number of calls in flight.
     calls: AtomicUsize,
     tell: UnboundedSender<Input>,
 }
@@ -44,7 +44,7 @@ impl WaitNotifier {
     }
 
     fn say(&self, waits: bool) {
-        // Nobody hears it when the term is over.
+        // The receiver is gone once the term has ended.
         let _ = self.tell.unbounded_send(Input::Waiting { run: self.run, waits });
     }
 }

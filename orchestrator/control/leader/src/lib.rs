@@ -1,4 +1,5 @@
-//! What a member does while it leads: it makes the objects that every cluster has, and runs the controllers.
+//! Controller manager runtime (the counterpart of the kube-controller-manager process): while this member is the Raft leader, bootstraps
+//! the default objects and runs the controllers.
 //!
 //! ```text
 //!   store ── watch ──► term ── events ──► podium_controllers::driver
@@ -9,16 +10,17 @@
 //!   Electorate ◄── seats ◄── podium_controllers::voters: who belongs to the store
 //! ```
 //!
-//! Job: keep the promises that [`podium_controllers::driver`] asks of its surroundings. The node and the simulator run the same
-//! code; what they differ in, time and where the API is served, is [`LeaderEnv`]. No runtime, no clock, no randomness.
+//! This crate meets the caller requirements of [`podium_controllers::driver`]. The node and the simulator run the same code; their
+//! differences, time and API server addresses, are injected through [`LeaderEnv`]. The crate has no runtime, clock or randomness of its
+//! own.
 //!
 //! # Invariants
 //!
-//! - All that a leader writes is proposed in its term or not at all: the store compares the term where it appends.
-//! - A driver is made of a state behind a write of its own term, so everything that was proposed before, by a driver of the
-//!   same term that was given up too, is decided and seen.
-//! - What is under way when a term ends is dropped with it: it is all in one future.
-//! - Nothing is polled: a leader is woken by its standing, the watch, an answer, or the time that the driver named.
+//! - A leader's writes are proposed in its own term or not at all: the store checks the term on append.
+//! - A driver starts from the state after a write of its own term. Every earlier proposal, including those of an abandoned driver in the
+//!   same term, is therefore decided and visible.
+//! - All in-flight work belongs to one future, and is dropped when the term ends.
+//! - There is no polling: the leader wakes on a leadership change, a watch event, a response, or the driver's timer.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -51,80 +53,79 @@ pub use voters::VoterManager;
 
 use term::Term;
 
-/// How long a leader waits that could not begin, or whose watch ended. A read or a write that fails does so after seconds by
-/// itself, so this only keeps a refusal at once from becoming a loop.
+/// The retry delay after a failed start or a closed watch. Failing reads and writes take seconds anyway, so this only keeps an immediate
+/// rejection from becoming a hot loop.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What leading needs.
+/// The dependencies of the controller manager.
 #[derive(Clone)]
 pub struct ControllerManager {
     /// This member's store.
     pub store: Arc<dyn StoreHandle>,
-    /// The verbs, with their clock and ids. The store under them is replaced by one that writes in the term only.
+    /// The API pipeline. Its store is replaced by one that writes only in the current term.
     pub pipeline: Pipeline,
-    /// For the controllers.
+    /// The controller settings.
     pub settings: Settings,
     /// The port at which the API is served.
     pub port: u16,
-    /// For who votes; without it the voters stay as they are.
+    /// Voter management. With `None`, the membership is never changed.
     pub seats: Option<VoterManager>,
 }
 
-/// What the node and the simulator do each in their way.
+/// The environment of the controller manager, implemented by the node and by the simulator.
 pub trait LeaderEnv: Send + Sync {
-    /// Done after so much of the monotonic clock.
+    /// Completes after `span` on the monotonic clock.
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
 
     /// The addresses at which the API is served.
     fn servers(&self) -> Vec<IpAddr>;
 
-    /// Done when [`LeaderEnv::servers`] is no longer this.
+    /// Completes when [`LeaderEnv::servers`] differs from `known`.
     fn servers_other_than(&self, known: Vec<IpAddr>) -> BoxFuture<'static, ()>;
 
-    /// A term's driver before its first step, with what else it judges by.
+    /// Configures a term's driver before its first step, for example with health monitoring.
     fn prepare(&self, driver: Driver, _now: Now) -> Driver {
         driver
     }
 
-    /// What else the driver of a term is told, beside the store's events. Its end lets the term begin anew.
+    /// Driver inputs other than store events. The controllers restart when this stream ends.
     fn told(&self) -> BoxStream<'static, Input> {
         futures::stream::pending().boxed()
     }
 
-    /// What a node and its pods use; `None` if it does not say within seconds.
+    /// Fetches a node's stats summary; `None` if it does not respond within seconds.
     fn measure(&self, _node: &str) -> BoxFuture<'static, Option<Summary>> {
         futures::future::ready(None).boxed()
     }
 
-    /// What the server of such metrics says of one in a namespace; within seconds.
+    /// Queries a custom or external metric in a namespace. Completes within seconds.
     fn read_metric(
         &self,
         _namespace: &str,
         _question: &MetricQuery,
     ) -> BoxFuture<'static, MetricResult> {
-        futures::future::ready(Err("no server of metrics can be reached".to_owned())).boxed()
+        futures::future::ready(Err("no metrics server is reachable".to_owned())).boxed()
     }
 
-    /// What has come of a pass of the scheduler.
+    /// Receives the results of a scheduling cycle.
     fn scheduled(&self, _attempts: SchedulingAttempts) {}
 
-    /// What waits for the controllers. Told after every step but that of a beat.
+    /// Receives the controller backlog after every step except a heartbeat.
     fn backlog(&self, _backlog: Backlog) {}
 
-    /// An object does not fit its kind, and controllers do not see it.
+    /// Reports an object that failed to decode and is invisible to controllers.
     fn unreadable(&self, key: &ObjectKey, reason: &str);
 
-    /// Whether this member leads and its controllers have nothing to do. Told after every step.
+    /// Receives, after every step, whether this member is the leader with idle controllers.
     fn at_rest(&self, at_rest: bool);
 
-    /// Done when the time has passed that a step takes in which so much came in or was begun. On a machine it has passed by then; in
-    /// virtual time it has to be waited for.
+    /// Simulates the CPU time of a step with this many inputs and actions. On a real machine it completes immediately.
     fn working(&self, _amount: usize) -> BoxFuture<'static, ()> {
         futures::future::ready(()).boxed()
     }
 }
 
-/// Leads whenever the store does; never returns.
+/// Runs the controllers whenever this member is the Raft leader. Never returns.
 pub async fn run(leading: ControllerManager, surroundings: Arc<dyn LeaderEnv>) -> ! {
     loop {
         let standing = leading.store.standing();
@@ -135,7 +136,10 @@ pub async fn run(leading: ControllerManager, surroundings: Arc<dyn LeaderEnv>) -
         tracing::info!(term = standing.term, "leading");
         match Term::begin(&leading, &surroundings, standing).await {
             Ok(mut term) => term.run().await,
-            Err(status) => tracing::warn!(message = status.message, "cannot lead yet"),
+            Err(status) => tracing::warn!(
+                message = status.message,
+                "cannot start the controllers yet; retrying"
+            ),
         }
         surroundings.at_rest(false);
         if leading.store.standing() == standing {

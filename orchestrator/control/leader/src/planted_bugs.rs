@@ -1,6 +1,6 @@
-//! Known-bad behaviours of a leader; see [`podium_types::switched_bugs`].
+//! Injected leader bugs for mutation testing; see [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
-    /// What the leader is told is heard when there is nothing else to do.
+    /// Heartbeats are processed only when the leader has no other work.
     BeatsWaitBehindWork,
 }

@@ -1,4 +1,4 @@
-//! What the scheduler has tried, counted in pods.
+//! Scheduling attempt counts, in pods.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use podium_controllers::driver::{Call, CallResult};
 use podium_controllers::scheduler;
 use podium_types::{Step, object};
 
-/// What has come of one pass of the scheduler.
+/// The results of one scheduling cycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SchedulingAttempts {
     /// Pods that are bound.
     pub scheduled: usize,
-    /// Pods that were told that there is no node for them, or another reason than before.
+    /// Pods newly marked unschedulable, or with a changed reason.
     pub unschedulable: usize,
-    /// Pods for which a node was found, and that are not known to be bound to it.
+    /// Pods that were assigned a node but whose binding is not confirmed.
     pub failed: usize,
-    /// From the beginning of its plan until all was written.
+    /// The time from the start of planning to the last write.
     pub time: Duration,
 }
 
-/// A pass whose calls are under way.
+/// A scheduling cycle whose API calls are in flight.
 pub(crate) struct SchedulingCycle {
-    /// For each call: how many pods it binds.
+    /// The number of pods that each call binds.
     binds: Vec<usize>,
     unschedulable: usize,
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_counts_by_what_has_come_of_it() {
+    fn scheduling_attempts_are_counted_by_outcome() {
         let pod = scheduler::Scheduler::key();
         let binding = Binding { pod: pod.clone(), uid: String::new(), node: "n1".to_owned() };
         let told = |key: &ObjectKey, reason| {

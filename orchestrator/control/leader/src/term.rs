@@ -1,4 +1,4 @@
-//! One term of leadership: a driver, what it sees, and what it has under way.
+//! Event loop of one leadership term: feeds the controller driver and executes its actions.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -26,19 +26,19 @@ use crate::term_store::TermStore;
 use crate::voters::TermVoters;
 use crate::{AGAIN, ControllerManager, LeaderEnv, eviction_delay, extenders, external_calls};
 
-/// Where objects of the API are in the store.
+/// The store prefix of API objects.
 const ROOT: &str = "/registry/";
 
-/// The most events that go to the driver in one step: some milliseconds of work, after which beats and answers are heard again.
+/// Maximum watch events per driver step: a few milliseconds of work, after which heartbeats and responses are handled.
 const MOST_EVENTS: usize = 256;
 
-/// How many nodes are asked at once what they use. Each takes a connection.
+/// Maximum concurrent node stats requests. Each uses a connection.
 const MOST_MEASURED: usize = 64;
 
-/// What a future of the term comes to; reports come to nothing.
+/// The output of an in-flight action; `None` for fire-and-forget work.
 type TaskResult = Option<Input>;
 
-/// See the module.
+/// The state of one leadership term.
 pub(crate) struct Term<'a> {
     surroundings: &'a Arc<dyn LeaderEnv>,
     pipeline: Pipeline,
@@ -46,11 +46,11 @@ pub(crate) struct Term<'a> {
     seats: Option<TermVoters>,
     watch: Watch,
     told: Peekable<BoxStream<'static, Input>>,
-    /// Everything that the driver has asked for and that has not ended.
+    /// The driver's in-flight actions.
     under_way: FuturesUnordered<BoxFuture<'static, TaskResult>>,
-    /// Where runs say that they wait.
+    /// The channel on which runs report that they are waiting.
     waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
-    /// Done when the term is over, or the servers are others.
+    /// Completes when the term ends or the API server addresses change.
     over: Fuse<BoxFuture<'static, ()>>,
 }
 
@@ -63,10 +63,7 @@ enum TermEvent {
 }
 
 impl<'a> Term<'a> {
-    /// Makes what every cluster has, and a driver of all that has been decided before.
-    ///
-    /// # Errors
-    /// Of the store.
+    /// Bootstraps the default objects and builds a driver from the committed state. Fails on a store error.
     pub(crate) async fn begin(
         leading: &ControllerManager,
         surroundings: &'a Arc<dyn LeaderEnv>,
@@ -101,7 +98,7 @@ impl<'a> Term<'a> {
         })
     }
 
-    /// Leads until that is over, or until it has to begin anew.
+    /// Runs until the term ends or the controllers must restart.
     pub(crate) async fn run(&mut self) {
         self.step(Input::Woken);
         self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
@@ -119,7 +116,7 @@ impl<'a> Term<'a> {
                 TermEvent::Woken => Input::Woken,
                 TermEvent::Watched(Ok(event)) => self.observed(event),
                 TermEvent::Watched(Err(error)) => {
-                    tracing::info!(%error, "the controllers start over");
+                    tracing::info!(%error, "watch ended; restarting the controllers");
                     return;
                 }
             };
@@ -130,11 +127,11 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Takes in all that has been told, before anything else is done: a leader that is busy must not take nodes for dead whose
-    /// beats wait at its door. Gives whether more may come.
+    /// Drains external inputs before any other work, so that a busy leader does not declare nodes dead while their heartbeats are queued.
+    /// Returns `false` if the stream has ended.
     async fn listen(&mut self) -> bool {
         loop {
-            // An executor may hand a task so much at a time, and then say that there is nothing; it does not say so twice.
+            // An executor's cooperative budget can make a non-empty stream look empty once, so yield and check again.
             let_others_run().await;
             let mut has_heard = false;
             while let Some(told) = self.told.next().now_or_never() {
@@ -148,8 +145,8 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Whatever comes first. That something was told comes last, because [`Term::listen`] hears it in any case, and so nothing
-    /// starves of it.
+    /// Waits for the next event. External inputs have the lowest priority, since [`Term::listen`] drains them anyway, and so cannot starve
+    /// other sources.
     async fn next(&mut self) -> TermEvent {
         let now = self.pipeline.now().monotonic;
         let seats = self.seats.as_ref().and_then(|seats| seats.next_look(self.driver.world()));
@@ -178,20 +175,20 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// An event, and those that are there behind it.
+    /// Batches a watch event with those already queued behind it.
     fn observed(&mut self, first: Arc<WatchEvent>) -> Input {
         let mut events: Vec<ObjectEvent> = event_of(&first).into_iter().collect();
         while events.len() < MOST_EVENTS {
             match self.watch.next().now_or_never() {
                 Some(Ok(event)) => events.extend(event_of(&event)),
-                // An error comes again at the next call.
+                // An error is returned again by the next call.
                 Some(Err(_)) | None => break,
             }
         }
         Input::Observed { events, through: self.watch.progress().0 }
     }
 
-    /// Changes who belongs to the store, if that is to be done now.
+    /// Starts a Raft membership change if one is due.
     fn look_at_seats(&mut self) {
         let look = |seats: &mut TermVoters| seats.look(self.driver.world(), &self.pipeline);
         if let Some(change) = self.seats.as_mut().and_then(look) {
@@ -199,7 +196,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Gives how much came in and was begun.
+    /// Steps the driver. Returns the number of input items and actions.
     fn step(&mut self, input: Input) -> usize {
         let came_in = match &input {
             Input::Observed { events, .. } => events.len(),
@@ -222,7 +219,7 @@ impl<'a> Term<'a> {
         amount
     }
 
-    /// `planned`: when the step began that asks for it.
+    /// Starts an action. `planned` is the start time of the step that produced it.
     fn act(&self, action: Action, planned: Duration) {
         let pipeline = self.pipeline.clone();
         let future = match action {
@@ -242,7 +239,7 @@ impl<'a> Term<'a> {
                 .boxed()
             }
             Action::Report(steps) => async move {
-                // A notice that is lost is not worth a second try.
+                // A lost Event is not worth a retry.
                 let _ =
                     step_executor::make_all(&pipeline, &User::system("controller:events"), steps)
                         .await;
@@ -269,7 +266,7 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Makes the calls of one run: each after the one that it names, and those that wait for none together.
+/// Makes a run's calls in dependency order, with independent calls together.
 async fn make(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Vec<CallResult> {
     let mut results: Vec<Option<CallResult>> = vec![None; calls.len()];
     let mut waiting: Vec<(usize, Call)> = calls.into_iter().enumerate().collect();
@@ -292,7 +289,7 @@ async fn make(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Vec<CallRes
     results.into_iter().flatten().collect()
 }
 
-/// Makes calls that wait for no other. Pods that are bound are one call each by what comes of them, and one transaction.
+/// Makes independent calls. A Bind is one transaction with a result per pod.
 async fn make_together(
     pipeline: &Pipeline,
     user: &User,
@@ -330,7 +327,7 @@ fn result_of(made: Result<u64, Status>) -> CallResult {
     }
 }
 
-/// What came of a Bind, from what came of each pod.
+/// Combines per-pod results into the result of a Bind.
 fn bound(answers: Result<Vec<Result<u64, Status>>, Status>) -> CallResult {
     let answers = match answers {
         Ok(answers) => answers,
@@ -351,18 +348,20 @@ fn bound(answers: Result<Vec<Result<u64, Status>>, Status>) -> CallResult {
     }
 }
 
-/// A write of the same term comes after everything that was proposed before it. It is tried until the term is over.
+/// Commits a barrier write, which is ordered after all earlier proposals of the term. Retries until the term ends.
 async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId) -> Input {
     loop {
         match pipeline.barrier().await {
             Ok(revision) => return Input::Fenced { run, revision },
-            Err(status) => tracing::debug!(message = status.message, "cannot fence yet"),
+            Err(status) => {
+                tracing::debug!(message = status.message, "barrier write failed; retrying")
+            }
         }
         surroundings.sleep(AGAIN).await;
     }
 }
 
-/// Asks nodes what their pods use.
+/// Fetches pod resource usage from nodes.
 async fn measure(surroundings: Arc<dyn LeaderEnv>, nodes: BTreeSet<Arc<str>>) -> Input {
     let mut questions = Vec::with_capacity(nodes.len());
     for node in nodes {
@@ -376,7 +375,7 @@ async fn measure(surroundings: Arc<dyn LeaderEnv>, nodes: BTreeSet<Arc<str>>) ->
     Input::Measured(summaries)
 }
 
-/// Finds out what one autoscaler asks. Its scale is read last, so that it is fresh.
+/// Runs one HPA's queries. The scale is read last, so that it is fresh.
 async fn inquire(
     pipeline: Pipeline,
     surroundings: Arc<dyn LeaderEnv>,

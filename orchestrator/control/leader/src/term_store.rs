@@ -1,4 +1,4 @@
-//! The store as a leader's own parts may use it: writes are proposed here, in this term, or not at all.
+//! Term-fenced store handle for the leader: writes are proposed locally in this term, or not at all.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use podium_store::{
     LeaderState, Outcome, Revision, Status, StoreError, StoreHandle, Transaction, View, Watch,
 };
 
-/// See the module.
+/// A store handle bound to one Raft term.
 pub(crate) struct TermStore {
     store: Arc<dyn StoreHandle>,
     term: u64,
@@ -32,7 +32,7 @@ impl StoreHandle for TermStore {
         self.store.transact_in(term, transaction)
     }
 
-    /// Not passed on to anybody: a decision of this leader must not be carried out by the next.
+    /// Never forwards: the next leader must not carry out this leader's decision.
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         self.transact(transaction)
     }

@@ -1,4 +1,4 @@
-//! Who votes, carried out: what [`podium_controllers::voters`] decides is done to the store's members, one change at a time.
+//! Raft membership changes: applies the decisions of [`podium_controllers::voters`] to the store, one at a time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,30 +16,30 @@ use podium_controllers::voters::{
 use podium_store::{MemberChange, MemberId, MembershipAdmin, MembershipSnapshot, StoreError};
 use podium_types::Step;
 
-/// How often it is looked who is there. What an administrator says is done after so long.
+/// The reconcile interval, and thus the delay before an administrator's change takes effect.
 const LOOK: Duration = Duration::from_secs(2);
-/// A look goes through all machines: for each so many, the pause between two is longer by [`LOOK`].
+/// Each reconcile scans all machines, so the interval grows by [`LOOK`] per this many machines.
 const MACHINES_A_LOOK: usize = 2_000;
 
-/// What choosing voters takes.
+/// The dependencies and settings of voter management.
 #[derive(Clone)]
 pub struct VoterManager {
     /// This member's store.
     pub electorate: Arc<dyn MembershipAdmin>,
-    /// Gives the machine of this name its id in the store: one that nobody ever had.
+    /// Generates a never-used member ID for the named machine.
     pub ids: Arc<dyn Fn(&str) -> MemberId + Send + Sync>,
-    /// How long machines are waited for.
+    /// The voter replacement timeouts.
     pub patience: VoterTimeouts,
-    /// There shall not be more voters; the usual number if nothing is said.
+    /// Overrides the default maximum number of voters.
     pub most: Option<usize>,
 }
 
-/// Those of one term.
+/// The voter management state of one term.
 pub(crate) struct TermVoters {
     seats: VoterManager,
     council: VoterSelector,
     next_look: Duration,
-    /// Held by the change that is under way.
+    /// Alive while a membership change is in progress.
     under_way: Weak<()>,
 }
 
@@ -49,12 +49,12 @@ impl TermVoters {
         Self { seats, council, next_look: now, under_way: Weak::new() }
     }
 
-    /// When to look next. A machine that is alone has nobody to choose.
+    /// The time of the next reconcile; `None` in a single-node cluster.
     pub(crate) fn next_look(&self, world: &Cache) -> Option<Duration> {
         world.nodes().all().nth(1).map(|_| self.next_look)
     }
 
-    /// Looks if it is time to; gives what is to be done now.
+    /// Reconciles the membership if due, and returns the work to run.
     pub(crate) fn look(
         &mut self,
         world: &Cache,
@@ -81,7 +81,7 @@ impl TermVoters {
         let make = async move {
             tracing::info!("{}", words(&change));
             if let Err(error) = make(&seats, &roll, change).await {
-                tracing::info!(%error, "the voters are not changed yet");
+                tracing::info!(%error, "membership change failed; will retry");
             }
             drop(is_under_way);
         };
@@ -89,7 +89,7 @@ impl TermVoters {
     }
 }
 
-/// Makes steps that nobody waits for: what is refused is seen again at the next look.
+/// Applies steps fire-and-forget. Rejected ones are retried by the next reconcile.
 fn correct(pipeline: &Pipeline, steps: Vec<Step>) -> Option<BoxFuture<'static, ()>> {
     let pipeline = (!steps.is_empty()).then(|| pipeline.clone())?;
     let user = User::system("controller:voters");
@@ -119,7 +119,7 @@ async fn make(
         Change::HandOver { to } => return seats.electorate.hand_over(MemberId(to)).await,
         Change::Settle => MemberChange::Settle,
         Change::Learn { name, key } => {
-            // What is no key is nobody's: the member would never be reached, and be dismissed.
+            // An invalid key matches no machine, so the learner is never reached and is removed.
             let public_key = STANDARD.decode(key).unwrap_or_default();
             MemberChange::Learn(podium_store::Member { id: (seats.ids)(&name), public_key })
         }
@@ -133,14 +133,17 @@ async fn make(
 
 fn words(change: &Change) -> String {
     match change {
-        Change::Settle => "a change of voters that was left half-way is ended".to_owned(),
-        Change::Learn { name, .. } => format!("{name} gets the store, to vote when it has it"),
-        Change::HandOver { to } => format!("member {} is to lead", MemberId(*to)),
+        Change::Settle => "completing an interrupted membership change".to_owned(),
+        Change::Learn { name, .. } => {
+            format!("adding {name} as a learner, to be promoted once it has caught up")
+        }
+        Change::HandOver { to } => format!("transferring leadership to member {}", MemberId(*to)),
         Change::Elect { enter, leave, .. } => {
-            let enter = (!enter.is_empty()).then(|| format!("{} votes", enter.join(", ")));
-            let leave = (!leave.is_empty()).then(|| format!("{} does no more", leave.join(", ")));
+            let enter =
+                (!enter.is_empty()).then(|| format!("promoting {} to voter", enter.join(", ")));
+            let leave = (!leave.is_empty()).then(|| format!("removing voter {}", leave.join(", ")));
             enter.into_iter().chain(leave).collect::<Vec<_>>().join("; ")
         }
-        Change::Dismiss { member } => format!("member {} is not needed", MemberId(*member)),
+        Change::Dismiss { member } => format!("removing unneeded learner {}", MemberId(*member)),
     }
 }

@@ -1,4 +1,4 @@
-//! A leader works on what it is told; it looks for nothing, and writes in its own term only.
+//! Controller manager tests: the leader is event-driven, never polls, and writes only in its own term.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
@@ -27,7 +27,7 @@ mod panics;
 #[path = "leader/webhooks.rs"]
 mod webhooks;
 
-/// Surroundings in which no time is ever over.
+/// An environment whose timers never fire.
 struct FrozenTimeEnv;
 
 impl LeaderEnv for FrozenTimeEnv {
@@ -55,7 +55,7 @@ struct SequentialIds(AtomicU64);
 
 impl IdSource for SequentialIds {
     fn random(&self) -> u128 {
-        // Far apart, so that what is cut from them differs too.
+        // Spread the values, so that truncated IDs differ too.
         let count = u128::from(self.0.fetch_add(1, Ordering::Relaxed) + 1);
         count.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
     }
@@ -66,7 +66,7 @@ fn pipeline(store: &Arc<dyn StoreHandle>) -> Pipeline {
     Pipeline::new(Arc::clone(store), clock, Arc::new(SequentialIds::default()), Config::default())
 }
 
-/// Leads until `story` is over.
+/// Runs the leader until the given future completes.
 fn lead_during<T>(pipeline: &Pipeline, story: impl Future<Output = T>) -> T {
     lead_with(Settings::default(), pipeline, story)
 }
@@ -86,7 +86,7 @@ fn lead_with<T>(settings: Settings, pipeline: &Pipeline, story: impl Future<Outp
     }
 }
 
-/// Waits for so many objects that were put under a prefix, ever.
+/// Waits until `count` distinct objects have been written under a prefix.
 async fn put_under(store: &Arc<dyn StoreHandle>, prefix: &str, count: usize) {
     let mut watch = store.watch(prefix, Revision::ZERO).expect("the whole history is there");
     let mut seen = std::collections::BTreeSet::new();
@@ -107,7 +107,7 @@ async fn create(pipeline: &Pipeline, object: Value) {
 }
 
 #[test]
-fn deployment_becomes_pods_although_no_timer_ever_fires() {
+fn deployment_creates_pods_without_timers() {
     let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
     let users = pipeline(&store);
     lead_during(&users, async {
@@ -126,7 +126,7 @@ fn deployment_becomes_pods_although_no_timer_ever_fires() {
 }
 
 #[test]
-fn write_for_another_term_is_refused() {
+fn write_for_another_term_is_rejected() {
     let store = EphemeralStore::default();
     let term = store.standing().term;
     let transaction = |id| podium_store::Transaction {

@@ -511,7 +511,7 @@ fn a_worker_takes_a_seat_in_the_store_and_a_voter_that_has_lost_its_own_works_on
     let lists = rack.node(0).cluster.former.members();
     let seating = Arc::clone(&worker.cluster.seating);
     let taken = rack.run_on(3, async move { seating.take(lists).await });
-    assert_eq!(taken, "this machine has the store now");
+    assert_eq!(taken, "this machine now has a replica of the store");
     rack.off(3);
     rack.on(&[3], &all_good());
     let member = rack.node(3);

@@ -1,8 +1,7 @@
-//! A control plane for real clients to be tried on, without machines: the API by TLS, the leader's controllers, and a few hollow
-//! nodes. Pods run as soon as they are bound; `exec` runs programs of this machine, `port-forward` reaches its ports. One that does
-//! not restart comes to its end after a while.
+//! A control plane with hollow nodes, for testing real clients without machines. Pods run as soon as they are bound, `exec` runs host
+//! commands, and `port-forward` reaches host ports. Pods that do not restart complete after a few seconds.
 //!
-//! `cargo run -p podium-scale --example hollow -- [PORT [FOLDER]]` listens on 127.0.0.1 and writes `kubeconfig` into the folder
+//! `cargo run -p podium-scale --example hollow -- [PORT [FOLDER]]` listens on 127.0.0.1 and writes `kubeconfig` into the directory
 //! (default: `.podium/hollow`).
 
 use std::path::PathBuf;
@@ -34,7 +33,7 @@ use api::pki::Pki;
 
 const NODES: usize = 2;
 const MEMBER: MemberId = MemberId(1);
-/// What a program that ends takes: long enough for a client to attach.
+/// Run time of a terminating container: long enough for a client to attach.
 const WORK: Duration = Duration::from_secs(3);
 
 fn main() -> anyhow::Result<()> {
@@ -76,7 +75,7 @@ async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> a
     Ok(())
 }
 
-/// All nodes say that they live.
+/// Generates heartbeats for all nodes.
 fn beats() -> BoxStream<'static, Heartbeat> {
     let beat = |index| async move {
         tokio::time::sleep(Timings::default().beat / NODES as u32).await;
@@ -85,7 +84,7 @@ fn beats() -> BoxStream<'static, Heartbeat> {
     stream::iter((0..NODES).cycle()).then(beat).boxed()
 }
 
-/// Pods start, come to their end, and go.
+/// Simulates pod startup, completion and deletion.
 async fn answer_for_pods(store: Arc<dyn StoreHandle>, pipeline: podium_api::Pipeline) {
     let prefix = ObjectKey::prefix(&resources::PODS, None);
     let mut watch = store.watch(&prefix, Revision(0)).expect("a new store has forgotten nothing");
@@ -108,7 +107,7 @@ async fn answer_for_pods(store: Arc<dyn StoreHandle>, pipeline: podium_api::Pipe
     }
 }
 
-/// Says that all containers of a pod have done their work.
+/// Reports that all of a pod's containers have succeeded.
 async fn end(key: &ObjectKey, object: &Value, node: &Client) {
     let mut statuses = object["status"]["containerStatuses"].clone();
     let ended = json!({"exitCode": 0, "reason": "Completed", "finishedAt": node.now().time()});
@@ -120,6 +119,6 @@ async fn end(key: &ObjectKey, object: &Value, node: &Client) {
         "metadata": {"uid": object["metadata"]["uid"]},
         "status": {"phase": "Succeeded", "containerStatuses": statuses},
     });
-    // It may be gone, or have been told already.
+    // The pod may be deleted or already updated.
     drop(node.call(Step::Patch { key: key.clone(), subresource: Some("status"), patch }).await);
 }

@@ -1,4 +1,4 @@
-//! The API as somebody in particular calls it, without a connection: what a voter does when a worker asks.
+//! In-process API client that calls the request pipeline as a given identity.
 
 use futures::future::BoxFuture;
 use podium_api::client::ApiError;
@@ -8,7 +8,7 @@ use podium_api::{Pipeline, User, step_executor};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
-/// See the module. Cheap to clone.
+/// An in-process API client. Cheap to clone.
 #[derive(Clone)]
 pub struct Client {
     pipeline: Pipeline,
@@ -16,22 +16,19 @@ pub struct Client {
 }
 
 impl Client {
-    /// The administrator.
+    /// Creates an admin client.
     #[must_use]
     pub fn admin(pipeline: &Pipeline) -> Self {
         Self { pipeline: pipeline.clone(), user: User::admin() }
     }
 
-    /// The worker of this name.
+    /// Creates a client that authenticates as the named node.
     #[must_use]
     pub fn node(pipeline: &Pipeline, name: &str) -> Self {
         Self { pipeline: pipeline.clone(), user: User::node(name, None) }
     }
 
-    /// The object as it is now; `None` if there is none.
-    ///
-    /// # Errors
-    /// The API's refusal.
+    /// Fetches an object, or `None` if it does not exist.
     pub async fn get(&self, key: &ObjectKey) -> Result<Option<Value>, ApiError> {
         let target = self.pipeline.target(key)?;
         match self.pipeline.get(&self.user, &target, &ReadOptions::default()).await {
@@ -41,18 +38,12 @@ impl Client {
         }
     }
 
-    /// Makes one call.
-    ///
-    /// # Errors
-    /// The API's refusal.
+    /// Sends one request.
     pub async fn call(&self, step: Step) -> Result<(), ApiError> {
         Ok(step_executor::make(&self.pipeline, &self.user, step).await.map(drop)?)
     }
 
-    /// Makes one call, again and again while the API is busy or has no leader. What was made by a try whose answer was lost is there.
-    ///
-    /// # Errors
-    /// Any other refusal.
+    /// Retries a request while the API is busy or has no leader. An object created by an earlier attempt counts as success.
     pub async fn insist(self, step: Step) -> Result<(), ApiError> {
         let mut is_repeated = false;
         loop {

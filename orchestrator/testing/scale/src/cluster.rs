@@ -1,4 +1,4 @@
-//! A cluster of processes, as who measures it sees it: what can be asked of it, and waited for.
+//! Handle for a multi-process scale test cluster: commands, status polling and waits.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -15,27 +15,26 @@ use crate::member::{self, MemberAddresses, MemberReport};
 use crate::nodes::{self, PodCounts};
 use crate::process::Process;
 
-/// Between two looks. Each costs the processes a tenth of a millisecond, on threads that are not counted.
+/// Poll interval. Each poll costs the processes 0.1 ms, on threads that are not measured.
 const POLL: Duration = Duration::from_millis(10);
-/// The controllers are at rest when for so long nobody wrote: a few of the moments between a write and what follows from it, on a
-/// machine that is busy with others.
+/// The controllers count as idle after this long without a write: several reaction times on a busy host.
 const QUIET: Duration = Duration::from_millis(300);
 
-/// What a cluster is made of.
+/// The dimensions of a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Size {
     pub(crate) members: usize,
     pub(crate) nodes: usize,
-    /// How many times slower than those that ship all timings are.
+    /// The `timings.factor`.
     pub(crate) factor: u32,
 }
 
-/// See the module. Dropping it ends the processes, and removes their files.
+/// A running test cluster. Dropping it kills its processes and removes their files.
 pub(crate) struct Cluster {
     pub(crate) size: Size,
-    /// The nodes before this number live.
+    /// Nodes with a lower index are alive.
     pub(crate) living: usize,
-    /// Of all nodes.
+    /// Public keys of all nodes.
     pub(crate) keys: Vec<Vec<u8>>,
     patience: Duration,
     hollow: Vec<Process>,
@@ -43,18 +42,18 @@ pub(crate) struct Cluster {
     _files: TempDir,
 }
 
-/// How all of it is at one moment.
+/// A snapshot of the status of all processes.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterSnapshot {
     pub(crate) members: Vec<MemberReport>,
     pub(crate) nodes: PodCounts,
 }
 
-/// What has been spent so far.
+/// Cumulative CPU time.
 pub(crate) struct CpuUsage {
-    /// By each member.
+    /// CPU time of each member.
     pub(crate) members: Vec<CpuTime>,
-    /// By the hollow nodes, in milliseconds.
+    /// CPU time of the hollow nodes, in milliseconds.
     pub(crate) hollow: f64,
 }
 
@@ -63,7 +62,7 @@ impl ClusterSnapshot {
         self.most(|look| look.revision)
     }
 
-    /// What the member says that is furthest.
+    /// Returns the maximum of a value over all members.
     pub(crate) fn most<T: Ord + Default>(&self, of: impl Fn(&MemberReport) -> T) -> T {
         self.members.iter().map(of).max().unwrap_or_default()
     }
@@ -74,7 +73,7 @@ impl ClusterSnapshot {
 }
 
 impl Cluster {
-    /// The members have their store, in a new folder within `folder`; the nodes have their keys, and nothing else yet.
+    /// Starts the members, with stores in a new directory under `folder`, and generates the nodes' keys.
     pub(crate) fn start(size: Size, folder: &Path, patience: Duration) -> anyhow::Result<Self> {
         let files = tempfile::Builder::new().prefix("podium-scale-").tempdir_in(folder);
         let files = files.with_context(|| format!("make a folder in {}", folder.display()))?;
@@ -108,7 +107,7 @@ impl Cluster {
         Ok(Self { size, living: size.nodes, keys, patience, hollow, members, _files: files })
     }
 
-    /// Of the first member, which users call.
+    /// Sends a command to the first member, which serves user requests.
     pub(crate) fn ask<A: DeserializeOwned>(
         &self,
         order: &member::MemberCommand,
@@ -124,7 +123,7 @@ impl Cluster {
         self.hollow.iter().try_for_each(|process| process.ask(&nodes::NodesCommand::Live))
     }
 
-    /// As the administrator, so many at once.
+    /// Sends admin requests with this concurrency.
     pub(crate) fn call(&self, steps: Vec<Step>, at_once: usize) -> anyhow::Result<()> {
         let calls: Option<Vec<WorkerRequest>> =
             steps.into_iter().map(WorkerRequest::call).collect();
@@ -134,7 +133,7 @@ impl Cluster {
         ))
     }
 
-    /// The nodes that no longer live fall silent. Gives how many pods ran on them, by their Deployments.
+    /// Stops the failed nodes and returns their running pod counts by Deployment.
     pub(crate) fn silence(&self) -> anyhow::Result<Vec<(String, usize)>> {
         let mut pods = Vec::new();
         for process in &self.hollow {
@@ -145,7 +144,7 @@ impl Cluster {
         Ok(pods)
     }
 
-    /// With the pods of these Deployments counted by themselves.
+    /// Polls all processes, with separate pod counts for these Deployments.
     pub(crate) fn look(&self, deployments: &[String]) -> anyhow::Result<ClusterSnapshot> {
         let looks = self.members.iter().map(|it| it.ask(&member::MemberCommand::Look(self.living)));
         let mut all = PodCounts { running_of: vec![0; deployments.len()], ..PodCounts::default() };
@@ -162,7 +161,7 @@ impl Cluster {
         Ok(ClusterSnapshot { members: looks.collect::<anyhow::Result<_>>()?, nodes: all })
     }
 
-    /// Looks until something holds.
+    /// Polls until a condition holds.
     pub(crate) fn until(
         &self,
         what: &str,
@@ -181,7 +180,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until the controllers are at rest.
+    /// Waits until the controllers are idle.
     pub(crate) fn settle(&self) -> anyhow::Result<()> {
         let mut last = (0, Instant::now());
         self.until("the controllers are at rest", |sight| {
@@ -200,7 +199,7 @@ impl Cluster {
         Ok(CpuUsage { members: of(&self.members)?, hollow })
     }
 
-    /// Of the member that has the most: now, and at most so far.
+    /// Returns the current and peak RSS of the largest member.
     pub(crate) fn resident_mib(&self) -> anyhow::Result<[u64; 2]> {
         let each = self.members.iter().map(|process| usage::resident_mib(process.id()));
         Ok(each.collect::<anyhow::Result<Vec<_>>>()?.into_iter().max().unwrap_or_default())

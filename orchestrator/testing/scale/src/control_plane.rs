@@ -1,6 +1,6 @@
-//! One member of the shipped control plane: its store on a real disk, the API's pipeline over it, and what a leader runs.
+//! One control-plane member for scale tests: the production store on a real disk, the API pipeline and the controllers.
 //!
-//! Each part has threads of its own, by whose names [`crate::usage`] tells what it costs.
+//! Each component has its own named threads, by which [`crate::usage`] attributes CPU time.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -22,25 +22,20 @@ use tokio::runtime::Runtime;
 use crate::leader::Leader;
 use crate::usage;
 
-/// As many as the node program has for everything that does not block.
+/// Matches the node daemon's async worker thread count.
 pub const STORE_THREADS: usize = 2;
 
-/// See the module. Dropping it ends it as a power cut would.
+/// A running member. Dropping it stops it abruptly.
 pub struct ControlPlane {
-    /// What everybody sees.
     pub store: Arc<dyn StoreHandle>,
-    /// What everybody calls.
     pub pipeline: Pipeline,
-    /// The store as its other members speak to it.
+    /// The store's Raft interface for other members.
     pub member: RaftStore,
     leading: Runtime,
 }
 
 impl ControlPlane {
-    /// With a blank store in `folder`, on the runtime of who calls. Its timings are `factor` times those that ship.
-    ///
-    /// # Errors
-    /// The disk's.
+    /// Opens a blank store in `folder` on the caller's runtime, with timings scaled by `factor`.
     pub async fn open(
         folder: &Path,
         id: MemberId,
@@ -68,12 +63,12 @@ impl ControlPlane {
     }
 }
 
-/// The node's, with room for 32,768 nodes and a million Services.
+/// The node's API config, with address ranges for 32,768 nodes and a million Services.
 fn config() -> Config {
     Config {
         pods: Some(PodRange { cidr: Cidr::new(Ipv4Addr::new(10, 128, 0, 0), 9), node_prefix: 24 }),
         service_cidr: Cidr::new(Ipv4Addr::new(10, 96, 0, 0), 12),
-        // What is measured is how much it can take, not what it is allowed to.
+        // Disable the storage quota, to measure capacity.
         store_bytes: Some(u64::MAX),
         ..Config::default()
     }

@@ -1,8 +1,7 @@
-//! One hollow node: its Node object, and what it answers to pods that are bound to it.
+//! Hollow node (as in Kubemark): its Node object and its handling of bound pods.
 //!
-//! It writes what the shipped agent writes at the least: one status for a pod that runs, read, joined and written as
-//! `node::sinks` does, and the removal of a pod that is to end. An agent that has images to fetch and containers to start
-//! writes more statuses, and events.
+//! It makes the minimum writes of the real agent: one read-modify-write status update per running pod, and the final deletion. A real agent
+//! writes more statuses, and Events.
 
 use std::net::Ipv4Addr;
 
@@ -19,10 +18,10 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 
-/// Pods that a node takes: the shipped agent's number.
+/// Pod capacity per node, as for the real agent.
 pub const PODS_MAX: usize = 110;
 
-/// How often a status is joined anew after somebody else has changed the pod meanwhile; as the node does.
+/// Status update attempts on conflict, as in the node daemon.
 const ATTEMPTS: usize = 5;
 /// Pods' addresses are in 10.128.0.0/9.
 const ADDRESSES: u32 = 0x0a80_0000;
@@ -35,13 +34,13 @@ pub fn name(index: usize) -> String {
     format!("node-{index:05}")
 }
 
-/// The address of the node with this number: one of the loopback's, from which it connects.
+/// Returns the loopback source address of the node with this index.
 #[must_use]
 pub fn address(index: usize) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + index as u32)
 }
 
-/// What the node with this number and this identity key says of itself when it is enrolled.
+/// Returns the registration requests of the node with this index and identity key.
 #[must_use]
 pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
     let (name, node, address) = (name(index), node(index), address(index));
@@ -49,7 +48,7 @@ pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
         json!([{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]);
     let mut status = node["status"].clone();
     status["addresses"] = addresses.clone();
-    // As random as a key of WireGuard is.
+    // As incompressible as a real WireGuard key.
     let tunnel = json!({"publicKey": STANDARD.encode(Fingerprint::of(key).0), "endpoint": format!("{address}:51820")});
     let slot = json!({"version": "0.1.0", "digest": format!("sha256:{DIGEST}"), "blessed": true});
     let machine = json!({"addresses": addresses, "voter": false, "os": {"running": slot}});
@@ -67,7 +66,7 @@ pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
     patches.map(step).into()
 }
 
-/// What a node says that is Ready and has room for no pod.
+/// Returns the registration requests of a Ready node without pod capacity.
 #[must_use]
 pub fn register_without_room(name: &str) -> Vec<Step> {
     let room = json!({"cpu": "0", "memory": "0", "pods": "0"});
@@ -78,7 +77,7 @@ pub fn register_without_room(name: &str) -> Vec<Step> {
     vec![Step::Patch { key, subresource: Some("status"), patch }]
 }
 
-/// The Node object of the node with this number: room for all the pods that it takes, and nothing to complain of.
+/// Builds a healthy Node object with capacity for all its pods.
 #[must_use]
 pub fn node(index: usize) -> Value {
     let name = name(index);
@@ -110,31 +109,28 @@ pub fn node(index: usize) -> Value {
     })
 }
 
-/// How far a pod has come.
+/// A pod's lifecycle stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// It is on no node.
+    /// Not scheduled.
     Created,
-    /// It is on a node that has not said yet that it runs.
+    /// Scheduled but not yet running.
     Bound,
-    /// It runs.
     Running,
-    /// It is on a node and has to end.
+    /// Scheduled and terminating.
     Ending,
 }
 
-/// What a node looks at in a pod.
+/// The pod fields that a hollow node uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// Which of those that ever had its name.
     pub uid: String,
-    /// The node that it is on; empty for none.
+    /// The node name; empty if unscheduled.
     pub node: String,
-    /// How far it has come.
     pub stage: Stage,
 }
 
-/// Where that stands. Thousands of pods are read several times each, and most of a pod is passed over.
+/// Partial pod decoder, because thousands of pods are each read several times.
 #[derive(Deserialize)]
 struct Fields {
     metadata: Metadata,
@@ -165,7 +161,7 @@ struct Status {
 }
 
 impl Pod {
-    /// Reads a pod as it is stored; `None` if that is none.
+    /// Decodes a stored pod, or returns `None` if it is invalid.
     #[must_use]
     pub fn read(stored: &[u8]) -> Option<Self> {
         let Fields { metadata, spec, status } = serde_json::from_slice(stored).ok()?;
@@ -178,19 +174,13 @@ impl Pod {
         Some(Self { uid: metadata.uid, node: spec.node_name, stage })
     }
 
-    /// Does what its node has to do: says that it runs, or removes it. A pod that is gone meanwhile needs nothing.
-    ///
-    /// # Errors
-    /// The API's refusal.
+    /// Reports the pod as running, or deletes it if it is terminating. A missing pod is not an error.
     pub async fn sync(&self, key: &ObjectKey, pipeline: &Pipeline) -> Result<(), ApiError> {
         let api = Client::node(pipeline, &self.node);
         self.sync_by(key, &api, &api.now().time()).await
     }
 
-    /// The same by any way to the API, at this time.
-    ///
-    /// # Errors
-    /// The API's refusal.
+    /// Syncs the pod through the given API client, with `now` as the timestamp.
     pub async fn sync_by(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), ApiError> {
         let synced = match self.stage {
             Stage::Created | Stage::Running => Ok(()),
@@ -252,7 +242,7 @@ impl Pod {
         })
     }
 
-    /// Some address, most likely no other pod's. Nobody sends anything there.
+    /// Returns a probably unique pod IP. It never receives traffic.
     fn address(&self) -> Ipv4Addr {
         let digits = self.uid.get(..8).unwrap_or_default();
         let random = u32::from_str_radix(digits, 16).unwrap_or_default();
@@ -265,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_comes_from_created_to_ending() {
+    fn pod_stage_progresses_from_created_to_terminating() {
         let read = |pod: Value| Pod::read(pod.to_string().as_bytes()).map(|pod| pod.stage);
         let metadata = json!({"uid": "u", "name": "web"});
         let on_node = json!({"nodeName": "n1", "containers": []});

@@ -1,4 +1,4 @@
-//! What leading needs of a machine: its clock, whom it hears, and somebody to tell how it goes.
+//! Leader environment for scale tests: clock, heartbeats and status reporting.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,19 +21,19 @@ pub struct Leader {
     state: Mutex<Leadership>,
 }
 
-/// How it goes.
+/// The status of the controller manager.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Leadership {
-    /// It leads, and its controllers have nothing to do.
+    /// Whether this member leads and its controllers are idle.
     pub is_at_rest: bool,
-    /// How often they have begun: by an election, or because they fell behind the store's history.
+    /// Number of controller starts, after an election or after falling behind the watch history.
     pub beginnings: usize,
-    /// For how long the oldest work has waited, as users are told.
+    /// Age of the oldest queued work.
     pub behind: Duration,
 }
 
 impl Leader {
-    /// The machine of the Node of this name. `beats` gives those that come from then on.
+    /// Creates the environment for the named Node. `beats` subscribes to future heartbeats.
     pub fn new(
         name: &str,
         timings: Timings,
@@ -42,12 +42,10 @@ impl Leader {
         Self { name: name.to_owned(), timings, beats: Box::new(beats), state: Mutex::default() }
     }
 
-    /// Of its Node.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How it goes now.
     pub fn leadership(&self) -> Leadership {
         *self.state()
     }

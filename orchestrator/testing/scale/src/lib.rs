@@ -1,10 +1,7 @@
-//! The shipped control plane without its machine, and hollow nodes: what it hears and sees of machines that run pods.
+//! The production control plane with hollow nodes, for scale tests (the counterpart of Kubemark).
 //!
-//! The program (`main.rs`) puts thousands of them on it, over the wire, and measures what they cost it. `tests/cost.rs` counts, with a
-//! few and without a clock, what it does for one pod. `examples/hollow.rs` serves it to real clients.
-//!
-//! Deliberately elsewhere: what follows the store on a node (services, names, routes), and whether all of it is right, which is the
-//! simulator's question.
+//! `main.rs` connects thousands of nodes over the network and measures the cost. `tests/cost.rs` counts the operations per pod.
+//! `examples/hollow.rs` serves real clients. Node-side networking is not included, and correctness is tested by the simulator.
 
 pub mod client;
 pub mod control_plane;

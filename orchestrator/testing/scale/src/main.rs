@@ -1,10 +1,7 @@
-//! `podium-scale`: the shipped control plane under as many hollow nodes as are asked for, over the wire that ships.
+//! `podium-scale`: load tests of the production control plane with hollow nodes over the real network protocol.
 //!
-//! ```text
-//!   story ── orders ──► member, member, member ◄══ TLS: beats, feeds, calls ══ nodes, nodes, …      processes
-//!     │                    │ /proc                                                │ what they have seen
-//!     └── measure ◄────────┴──────────────────────────────────────────────────────┘ ──► report
-//! ```
+//! A scenario sends commands to member processes, to which node processes connect over TLS. The report combines the members' /proc
+//! statistics with the nodes' counters.
 
 mod cluster;
 mod measure;
@@ -27,37 +24,37 @@ use cluster::{Cluster, Size};
 use report::Report;
 use scenario::{Scenario, ScenarioRunner};
 
-/// Measures what a big cluster costs the control plane.
+/// Measure the control plane's cost in a large cluster.
 #[derive(Debug, Parser)]
 #[command(name = "podium-scale", args_conflicts_with_subcommands = true)]
 struct Options {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Hollow nodes: a cluster for each number.
+    /// Numbers of hollow nodes; each is a separate run.
     #[arg(long, default_value = "100,1000,5000,10000", value_delimiter = ',', value_parser = nodes)]
     nodes: Vec<usize>,
-    /// Members of the store: all those clusters for each number.
+    /// Numbers of store members; each is run with every node count.
     #[arg(long, default_value = "1", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..=7))]
     members: Vec<u8>,
-    /// What happens, in this order. If nothing is said: all of it, but `fill` only to the largest cluster.
+    /// Scenarios to run, in order. By default all, with `fill` only on the largest cluster.
     #[arg(long, value_enum, value_delimiter = ',')]
     stories: Vec<Scenario>,
-    /// Pods of the story `pods`.
+    /// Number of pods in the scenario `pods`.
     #[arg(long)]
     pods: Option<usize>,
-    /// All timings so many times slower, as `timings.factor` makes them: for a machine that cannot carry the heartbeats of both ends.
+    /// The `timings.factor`. Raise it if the host cannot handle both ends of all heartbeats.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     factor: u32,
-    /// How many seconds the idle cluster is looked at.
+    /// Duration of the idle measurement, in seconds.
     #[arg(long, default_value = "10", value_parser = seconds)]
     idle: Duration,
     /// How many seconds any one wait may take.
     #[arg(long, default_value = "400", value_parser = seconds)]
     deadline: Duration,
-    /// Where the stores are kept meanwhile: on the disk that is to be measured.
+    /// Directory for the stores, on the disk under test.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     folder: PathBuf,
-    /// Where tables, plots and their data are kept. Rows of earlier runs stay there until they are measured again.
+    /// Report directory. Earlier results stay until they are measured again.
     #[arg(long, default_value = ".podium/scale")]
     report: PathBuf,
 }
@@ -72,7 +69,7 @@ fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
     text.parse().map(Duration::from_secs)
 }
 
-/// A rack needs others to be replaced on, and each node an address.
+/// Validates a node count: enough to survive a rack failure, and few enough to address.
 fn nodes(text: &str) -> Result<usize, String> {
     let nodes = text.parse().ok().filter(|nodes| (10..=30_000).contains(nodes));
     nodes.ok_or_else(|| "not a number from 10 to 30000".to_owned())
@@ -104,7 +101,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// A cluster in which a story fails is given up, and the next is measured all the same.
+/// Runs all configurations. A failed scenario skips to the next cluster.
 fn run(options: &Options) -> anyhow::Result<()> {
     let (mut report, mut failures) = (Report::open(&options.report)?, 0);
     for members in &options.members {

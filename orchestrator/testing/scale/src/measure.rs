@@ -1,4 +1,4 @@
-//! What something costs the control plane: from the moment it is asked for until nothing more follows from it.
+//! Measurement of an operation's control-plane cost, from the request until the controllers are idle.
 
 use std::time::{Duration, Instant};
 
@@ -8,34 +8,32 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Cluster, ClusterSnapshot, CpuUsage};
 use crate::member::{Latency, MemberCommand};
 
-/// One row of the tables. Processor time and writes are for each of the things that the row counts.
+/// One report row. CPU time and writes are per counted item.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Measurement {
     pub(crate) members: usize,
     pub(crate) nodes: usize,
-    /// Which rows of different runs are the same.
+    /// The scenario name, which identifies the row across runs.
     pub(crate) story: String,
-    /// What happened, for people.
     pub(crate) title: String,
-    /// Until it was done.
     pub(crate) wall_seconds: f64,
-    /// Until all pods were bound.
+    /// Scheduling throughput.
     pub(crate) bound_per_second: Option<f64>,
-    /// Of all members.
+    /// Total CPU time of all members.
     pub(crate) processor: CpuTime,
-    /// The same, less what they take of as much time at rest.
+    /// CPU time above the idle baseline.
     pub(crate) beyond_rest: CpuTime,
-    /// Of the member that has spent most.
+    /// CPU time of the busiest member.
     pub(crate) busiest_milliseconds: f64,
     pub(crate) hollow_milliseconds: f64,
     /// Committed transactions, without those of the probe.
     pub(crate) writes: f64,
-    /// Of the creation of a ConfigMap meanwhile.
+    /// ConfigMap creation latency during the operation.
     pub(crate) latency: Option<Latency>,
-    /// Of the largest member afterwards, and at most so far.
+    /// Final and peak RSS of the largest member.
     pub(crate) resident_mib: [u64; 2],
-    /// Living nodes that were ever doubted, or taken for dead.
+    /// Live nodes that were ever suspected or declared dead.
     pub(crate) doubted: usize,
     pub(crate) notes: Vec<String>,
 }
@@ -43,12 +41,11 @@ pub(crate) struct Measurement {
 /// A measurement that is under way.
 pub(crate) struct Stopwatch<'a> {
     cluster: &'a Cluster,
-    /// How it was at the beginning.
+    /// The cluster status at the start.
     pub(crate) before: ClusterSnapshot,
     spent: CpuUsage,
     begun: Instant,
     is_probed: bool,
-    /// What is known so far.
     pub(crate) figures: Measurement,
 }
 
@@ -59,7 +56,7 @@ impl<'a> Stopwatch<'a> {
         Ok(Self { cluster, before, spent, begun, is_probed: false, figures })
     }
 
-    /// Others make small writes until it is done.
+    /// Starts a measurement with a concurrent write latency probe.
     pub(crate) fn probed(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let watch = Self { is_probed: true, ..Self::start(cluster)? };
         cluster.ask::<()>(&MemberCommand::Probe)?;
@@ -70,7 +67,7 @@ impl<'a> Stopwatch<'a> {
         self.begun.elapsed()
     }
 
-    /// Waits until so many more pods than at the beginning are bound, and run. `meanwhile` is shown each look.
+    /// Waits until this many additional pods are bound and running. `meanwhile` sees each poll.
     pub(crate) fn await_pods(
         &mut self,
         pods: usize,
@@ -88,7 +85,7 @@ impl<'a> Stopwatch<'a> {
         })
     }
 
-    /// What was asked for is there; what follows from it still counts.
+    /// Records the completion time. Follow-up work still counts toward the cost.
     pub(crate) fn done(&mut self) -> anyhow::Result<()> {
         self.figures.wall_seconds = self.elapsed().as_secs_f64();
         if std::mem::take(&mut self.is_probed) {
@@ -97,7 +94,7 @@ impl<'a> Stopwatch<'a> {
         Ok(())
     }
 
-    /// `rest` is what the members take of a second in which nothing happens.
+    /// Finishes the measurement. `rest` is the members' idle CPU time per second.
     pub(crate) fn stop(
         self,
         title: String,

@@ -1,6 +1,6 @@
-//! A process that is a voter: the shipped store, API, controllers, feeds and heartbeats, behind the shipped listener.
+//! Voter process for scale tests: the production store, API, controllers, watch streams and heartbeats.
 //!
-//! It has no agent, and nothing of the data path. Users call its pipeline without a connection.
+//! It has no agent or data plane. User requests call its pipeline in-process.
 
 mod latency;
 mod ports;
@@ -35,12 +35,12 @@ pub(crate) use latency::Latency;
 use latency::Probe;
 use ports::Ports;
 
-/// The argument that makes the program one.
+/// The command-line argument that selects this role.
 pub(crate) const ROLE: &str = "member";
-/// Machines that enrol at the same time.
+/// Number of concurrent joins.
 const ENROLLING: usize = 64;
 
-/// Its first order; the answer is its [`MemberAddresses`].
+/// The initial command, whose response is [`MemberAddresses`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MemberConfig {
     pub(crate) index: usize,
@@ -48,55 +48,54 @@ pub(crate) struct MemberConfig {
     pub(crate) folder: PathBuf,
 }
 
-/// How a member is reached.
+/// A member's addresses and identity.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct MemberAddresses {
     pub(crate) key: Vec<u8>,
-    /// By the other members' stores.
+    /// The Raft address.
     pub(crate) store: SocketAddr,
-    /// By nodes.
+    /// The address for nodes.
     pub(crate) nodes: SocketAddr,
 }
 
-/// What it is told to do.
+/// A command to a member process.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum MemberCommand {
-    /// These are all members, in the order of their numbers.
+    /// Set the member list, in index order.
     Meet(Vec<MemberAddresses>),
-    /// Make the store of them, and give them their Machines and Nodes.
+    /// Bootstrap the store with these members, and create their Machines and Nodes.
     Found(Vec<MemberAddresses>),
-    /// Give the hollow nodes of these keys theirs.
+    /// Create Machines and Nodes for the hollow nodes with these keys.
     Enrol(Vec<Vec<u8>>),
     /// Run the controllers.
     Lead,
-    /// Make calls as the administrator, so many at once.
+    /// Send admin requests with this concurrency.
     Call(Vec<WorkerRequest>, usize),
-    /// Begin to create ConfigMaps.
+    /// Start the latency probe.
     Probe,
-    /// Create no more; the answer is their [`Latency`].
+    /// Stop the probe and return its [`Latency`].
     EndProbe,
-    /// The answer is a [`MemberReport`], where so many hollow nodes live.
+    /// Return a [`MemberReport`], given the number of live hollow nodes.
     Look(usize),
-    /// How many keys begin so, and the revision of the newest.
+    /// Return the number of keys with this prefix and their latest revision.
     Keys(String),
-    /// The name and the uid of a pod that runs, and whose key begins so.
+    /// Return the name and UID of a running pod with this key prefix.
     Pod(String),
 }
 
-/// How a member is.
+/// The status of a member.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) leadership: Leadership,
     pub(crate) revision: u64,
-    /// How many machines it knows.
     pub(crate) machines: usize,
-    /// Living nodes that were ever doubted, or taken for dead.
+    /// Live nodes that were ever suspected or declared dead.
     pub(crate) doubted: usize,
-    /// The others that are taken for dead.
+    /// Failed nodes that are declared dead.
     pub(crate) dead: usize,
 }
 
-/// The nodes that were ever doubted, and whether each is taken for dead now.
+/// Nodes that were ever suspected, and whether each is now declared dead.
 type Suspects = Arc<Mutex<BTreeMap<String, bool>>>;
 
 struct Member {
@@ -110,7 +109,7 @@ struct Member {
     _onlooker: Runtime,
 }
 
-/// The name of the Node of the member with this number. It comes before those of hollow nodes.
+/// Returns a member's Node name, which sorts before those of hollow nodes.
 pub(crate) fn name(index: usize) -> String {
     format!("member-{index}")
 }
@@ -119,7 +118,7 @@ fn id(index: usize) -> MemberId {
     MemberId(index as u64 + 1)
 }
 
-/// Is a member until the input ends.
+/// Runs the member until stdin closes.
 pub(crate) fn run() -> anyhow::Result<()> {
     podium_init::heap::keep_small()?;
     crate::process::obey(Member::begin, Member::carry_out)
@@ -184,7 +183,7 @@ impl Member {
         Ok(Value::Null)
     }
 
-    /// On the threads that count for users.
+    /// Runs work on the threads that are attributed to user requests.
     fn as_users<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -220,7 +219,7 @@ impl Member {
     }
 }
 
-/// What a voter does for a machine that joins, and what the machine then says of itself. A member says nothing, so it gets no pods.
+/// Joins and registers machines. Members are not registered, so they get no pods.
 async fn enrol(
     pipeline: podium_api::Pipeline,
     index: usize,

@@ -1,7 +1,7 @@
-//! A process of hollow nodes. Each has a key and an address of its own, and one connection to each voter, on which it beats, follows
-//! its share and answers for its pods as a worker does.
+//! Process that hosts hollow nodes. Each has its own key and address, and one connection per voter for heartbeats, its watch and pod
+//! updates.
 //!
-//! They share the machine with what is measured, so they are cheap: of what all nodes are told they unpack nothing.
+//! They share the host with the measured members, so they skip decoding cluster-wide objects.
 
 mod node;
 
@@ -21,55 +21,55 @@ use tokio::task::AbortHandle;
 use crate::member::MemberAddresses;
 use node::Node;
 
-/// The argument that makes the program one.
+/// The command-line argument that selects this role.
 pub(crate) const ROLE: &str = "nodes";
-/// Connections of one process: it has 20,000 descriptors where this was first measured.
+/// Connections per process, to stay below a limit of 20,000 file descriptors.
 pub(crate) const CONNECTIONS_MAX: usize = 15_000;
-/// Handshakes at once. Machines would each have a processor for theirs; here more would only take each other's time.
+/// Concurrent TLS handshakes. More would only compete for the host's CPUs.
 const DIALLING: usize = 256;
 
-/// Its first order; the answer is the nodes' public keys.
+/// The initial command, whose response is the nodes' public keys.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NodesConfig {
-    /// Their numbers.
+    /// The node indices of this process.
     pub(crate) nodes: std::ops::Range<usize>,
-    /// Of the whole cluster.
+    /// The size of the whole cluster.
     pub(crate) machines: usize,
     pub(crate) factor: u32,
     pub(crate) voters: Vec<MemberAddresses>,
 }
 
-/// What it is told to do.
+/// A command to a node process.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NodesCommand {
-    /// All come to life at once.
+    /// Start all nodes at once.
     Live,
-    /// The answer is a [`PodCounts`], which tells of these Deployments.
+    /// Return a [`PodCounts`] with counts for these Deployments.
     Look(Vec<String>),
-    /// Those from this number on say and do nothing any more. The answer is how many pods ran on them, by their Deployments.
+    /// Stop the nodes from this index on, and return their pod counts by Deployment.
     Die(usize),
 }
 
-/// What the nodes have seen since they began.
+/// Cumulative counters of the hollow nodes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct PodCounts {
-    /// Pods that were bound to them, those that are gone too.
+    /// Pods seen as bound, including deleted ones.
     pub(crate) bound: usize,
-    /// Pods that they were told run, likewise.
+    /// Pods seen as running, including deleted ones.
     pub(crate) running: usize,
-    /// The same of the Deployments that were asked about.
+    /// Running pods of each requested Deployment.
     pub(crate) running_of: Vec<usize>,
-    /// How often a node was told its whole share.
+    /// Number of full resyncs.
     pub(crate) wholes: usize,
-    /// How often a voter has first answered a node's beat.
+    /// Number of heartbeat sessions established.
     pub(crate) greetings: usize,
-    /// Bytes of feeds.
+    /// Bytes received on watch streams.
     pub(crate) bytes: u64,
-    /// The revision that all living nodes have come to; none if none lives.
+    /// The lowest revision among live nodes, if any.
     pub(crate) revision: Option<u64>,
 }
 
-/// What the nodes of a process have in common.
+/// State shared by the nodes of one process.
 struct SharedContext {
     voters: Vec<MemberAddresses>,
     timings: Timings,
@@ -82,18 +82,18 @@ struct SharedContext {
 #[derive(Default)]
 struct ObservedPods {
     tally: PodCounts,
-    /// By the names of Deployments.
+    /// Running pods by Deployment name.
     running: HashMap<String, usize>,
 }
 
 struct Nodes {
     site: Arc<SharedContext>,
-    /// Each with what it is doing.
+    /// The live nodes and their tasks.
     living: Vec<(Arc<Node>, Vec<AbortHandle>)>,
     runtime: Runtime,
 }
 
-/// Is a process of nodes until the input ends.
+/// Runs the node process until stdin closes.
 pub(crate) fn run() -> anyhow::Result<()> {
     crate::process::obey(Nodes::begin, Nodes::carry_out)
 }

@@ -1,4 +1,4 @@
-//! The program's other processes: each is this program again, takes orders on its input and answers each on its output, a line of JSON.
+//! Child processes of `podium-scale`. Each re-executes this binary and exchanges JSON lines over stdin and stdout.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// One of them. Dropping it kills it.
+/// A child process, killed on drop.
 pub(crate) struct Process {
     role: &'static str,
     child: Child,
@@ -19,7 +19,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// In a role, which is its only argument.
+    /// Starts a child with `role` as its only argument.
     pub(crate) fn start(role: &'static str, patience: Duration) -> anyhow::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command
@@ -40,7 +40,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns when it is carried out.
+    /// Sends a command and waits for its response.
     pub(crate) fn ask<A: DeserializeOwned>(&self, order: &impl Serialize) -> anyhow::Result<A> {
         let (role, mut line) = (self.role, serde_json::to_vec(order)?);
         line.push(b'\n');
@@ -54,13 +54,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The child may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The other end. The first order makes what carries out the others; the process ends with its input.
+/// The child's command loop. The first command creates the state, and EOF ends the process.
 pub(crate) fn obey<First: DeserializeOwned, Order: DeserializeOwned, State>(
     begin: impl FnOnce(First) -> anyhow::Result<(State, Value)>,
     carry_out: impl Fn(&mut State, Order) -> anyhow::Result<Value>,
@@ -75,6 +75,6 @@ pub(crate) fn obey<First: DeserializeOwned, Order: DeserializeOwned, State>(
     for line in lines {
         answer(carry_out(&mut state, serde_json::from_str(&line?)?))?;
     }
-    // Nothing of it is wanted any more, and its threads need not be waited for.
+    // Exit without joining threads.
     std::process::exit(0)
 }

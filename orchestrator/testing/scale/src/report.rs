@@ -1,4 +1,4 @@
-//! The figures as tables in Markdown, and as plots. They are kept in a folder, so that several runs add up to one report.
+//! Scale test report with Markdown tables and plots. Results accumulate in a directory across runs.
 
 mod plot;
 
@@ -16,7 +16,7 @@ use plot::Plot;
 const DATA: &str = "figures.json";
 const TABLES: &str = "figures.md";
 
-/// The file of a plot, what it shows, of which story, and how that is found in a row.
+/// A plot's file name, title, scenario and value accessor.
 type PlotSpec = (&'static str, &'static str, Scenario, fn(&Measurement) -> Option<f64>);
 
 const PLOTS: [PlotSpec; 5] = [
@@ -42,7 +42,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// With what earlier runs have left in a folder.
+    /// Loads the results of earlier runs from a directory.
     pub(crate) fn open(folder: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
         let file = folder.join(DATA);
@@ -55,7 +55,7 @@ impl Report {
         Ok(Self { folder: folder.to_owned(), rows })
     }
 
-    /// In the place of the same story of a cluster as large. All files are written anew.
+    /// Adds or replaces the row for this scenario and cluster size, and rewrites all files.
     pub(crate) fn add(&mut self, row: Measurement) -> anyhow::Result<()> {
         let is_same = |it: &&mut Measurement| size(it) == size(&row) && it.story == row.story;
         match self.rows.iter_mut().find(is_same) {
@@ -75,7 +75,7 @@ impl Report {
         Ok(())
     }
 
-    /// One for each cluster, and one of all at rest.
+    /// Renders one table per cluster, and one of idle costs.
     pub(crate) fn tables(&self) -> String {
         let mut text = String::new();
         let (idle, busy): (Vec<_>, Vec<_>) = self.rows.iter().partition(|row| is_idle(row));
@@ -92,7 +92,7 @@ impl Report {
     }
 }
 
-/// What stands above the lines of a cluster.
+/// Renders the heading of a cluster's table.
 pub(crate) fn head(count: usize, nodes: usize) -> String {
     let columns = [
         " | wall s | bound/s | ms each | beyond rest",
@@ -107,7 +107,7 @@ fn table(title: &str, columns: &[&str]) -> String {
     format!("### {title}\n\n| {columns} |\n|{}", "---|".repeat(columns.split('|').count()))
 }
 
-/// What is printed when a story has been told.
+/// Formats the progress line for a finished scenario.
 pub(crate) fn progress(row: &Measurement) -> String {
     if is_idle(row) {
         format!("percent of a core, as in the last table: {}", idle_line(row))
@@ -161,7 +161,7 @@ fn members(count: usize) -> String {
     format!("{count} member{}", if count == 1 { "" } else { "s" })
 }
 
-/// With as many digits as mean something.
+/// Formats a number with a sensible precision.
 fn number(value: f64) -> String {
     let digits = [100.0, 10.0, 1.0].iter().filter(|least| value < **least).count();
     format!("{value:.digits$}")
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_add_up_to_tables_whose_rows_fit_their_heads() {
+    fn report_merges_runs_into_well_formed_tables() {
         let folder = tempfile::tempdir().expect("a folder");
         let told = [
             (100, Scenario::Pods, 1.0),

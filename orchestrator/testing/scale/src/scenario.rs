@@ -1,4 +1,4 @@
-//! What happens to a cluster, one thing after the other.
+//! Load scenarios of the scale test.
 
 use std::time::Duration;
 
@@ -16,84 +16,84 @@ use crate::member::MemberCommand;
 
 /// The first Deployment.
 const WEB: &str = "web";
-/// Those with a pod on each node, which finds no place when its node dies.
+/// Deployments with one pod per node, which cannot be rescheduled after a node failure.
 const SPREAD: &str = "spread";
 const APART: &str = "apart";
-/// Where the Services are, and the one whose endpoint changes.
+/// Names for the Service scenarios.
 const SHOP: &str = "shop";
 const CHANGING: &str = "changing";
-/// Users who call at the same time.
+/// Number of concurrent user requests.
 const AT_ONCE: usize = 16;
-/// What is too small to be measured once is done so often.
+/// Repetitions of operations that are too fast to measure once.
 const TIMES: usize = 10;
-/// Deployments that are asked for in one moment.
+/// Number of Deployments created in one burst.
 const BURSTS: usize = 20;
-/// For each node, in a cluster that is full.
+/// Pods per node in a full cluster.
 const PODS_EACH: usize = 30;
-/// For so long the cluster is looked at to learn what it takes at rest.
+/// Duration of the idle baseline measurement.
 const FIRST_REST: Duration = Duration::from_secs(4);
 
-/// What can happen. The first four always do.
+/// A load scenario. The first four always run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
     /// The nodes get their Machines and Nodes.
     #[value(hide = true)]
     Enrol,
-    /// All connect at once, and are told their shares.
+    /// All nodes connect at once and receive their initial state.
     #[value(hide = true)]
     Connect,
-    /// The controllers begin.
+    /// The controllers start.
     #[value(hide = true)]
     Lead,
-    /// Nothing happens, and there are no pods.
+    /// The cluster idles without pods.
     #[value(hide = true)]
     Rest,
     /// A Deployment gets ten pods for each node, up to 30,000.
     Pods,
-    /// One of them is deleted and replaced; after `pods`.
+    /// One pod is deleted and replaced; requires `pods`.
     Death,
     /// A Deployment with a pod for each node, to be spread evenly over all.
     Spread,
-    /// One as large, no two of whose pods may be on one node.
+    /// A Deployment with a pod for each node and required anti-affinity.
     Apart,
     /// As many Deployments as there are nodes, up to 2,000, of ten pods each.
     Deployments,
     /// As many Services as there are nodes, each with an endpoint.
     Services,
-    /// An endpoint of one of them changes, and all nodes are told; after `services`.
+    /// An endpoint change propagates to all nodes; requires `services`.
     Endpoint,
-    /// Twenty Deployments are asked for in one moment: thirty pods for each node, up to 30,000.
+    /// Twenty Deployments are created at once: thirty pods per node, up to 30,000.
     Overload,
     /// The cluster grows to thirty pods for each node.
     Fill,
-    /// Nothing happens.
+    /// The cluster idles.
     Idle,
-    /// A tenth of the nodes, up to 100, fall silent, and their pods run elsewhere.
+    /// A tenth of the nodes, up to 100, fail, and their pods are rescheduled.
     Rack,
 }
 
-/// What stories happen to.
+/// Runs scenarios against a cluster.
 pub(crate) struct ScenarioRunner {
     pub(crate) cluster: Cluster,
-    /// Of the first Deployment, if it is not to have the usual number.
+    /// Replica count override for the first Deployment.
     pub(crate) pods: Option<usize>,
-    /// How long the idle cluster is looked at.
+    /// Duration of the idle measurement.
     pub(crate) idle: Duration,
-    /// What the members take of a second in which nothing happens, once that is known.
+    /// The members' idle CPU time per second, once measured.
     pub(crate) rest: CpuTime,
 }
 
 impl Scenario {
     pub(crate) const FIRST: [Self; 4] = [Self::Enrol, Self::Connect, Self::Lead, Self::Rest];
 
-    /// As on the command line.
+    /// Returns the command-line name.
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 }
 
 impl ScenarioRunner {
-    /// Nothing if there is nothing to tell.
+    /// Runs a scenario. Returns no row if it does not apply.
     pub(crate) fn tell(&mut self, story: Scenario) -> anyhow::Result<Option<Measurement>> {
         let (nodes, living) = (self.cluster.size.nodes, self.cluster.living);
         let figures = match story {
@@ -163,7 +163,7 @@ impl ScenarioRunner {
         watch.stop("the controllers begin, for each node".to_owned(), nodes, self.rest)
     }
 
-    /// Milliseconds of each tenth of a second are percent of a core.
+    /// Measures idle CPU usage, in milliseconds per 100 ms (percent of a core).
     fn rest(&mut self, span: Duration) -> anyhow::Result<Measurement> {
         self.cluster.settle()?;
         let (pods, _) = self.keys(resources::PODS, None, "")?;
@@ -181,7 +181,7 @@ impl ScenarioRunner {
         self.start(format!("{count} Deployments of {each} pods"), count * each, steps)
     }
 
-    /// Makes calls that start so many pods.
+    /// Measures requests that start this many pods.
     fn start(&self, title: String, pods: usize, steps: Vec<Step>) -> anyhow::Result<Measurement> {
         let mut watch = Stopwatch::probed(&self.cluster)?;
         self.cluster.call(steps, AT_ONCE)?;
@@ -304,14 +304,14 @@ impl ScenarioRunner {
             Ok(notice(sight.most(|look| look.dead), watch.elapsed()))
         })?;
         let [first, all] = [first, all].map(|at| at.unwrap_or_default().as_secs_f64());
-        // Nothing can be bound before anything is noticed.
+        // Scheduling cannot start before the failure is detected.
         let rate = &mut watch.figures.bound_per_second;
         *rate = rate.map(|rate| pods as f64 / (pods as f64 / rate - first).max(0.01));
         watch.figures.notes.push(format!("noticed after {first:.1} to {all:.1} s"));
         self.finish(watch, format!("{rack} nodes with {pods} pods die"), pods)
     }
 
-    /// How many objects there are whose names begin so, and the revision of the newest.
+    /// Returns the number of objects with this name prefix and their latest revision.
     fn keys(
         &self,
         resource: GroupResource,

@@ -1,11 +1,10 @@
-//! Three members under a hundred changes a second and faults, for hours: does anything grow? `make soak`, and docs/soak.md.
-//!
+//! Soak test (`make soak`): three members under 100 changes per second and faults for hours, checked for resource leaks.
 //! ```sh
 //! podium-scale soak [--minutes 120] [--seed 1] [--out .podium/soak]
 //! ```
 //!
-//! Each member is this program again ([`member`]), on an address of the loopback that only this run has, so several may run side by
-//! side. The first member is never killed: what it leaks stays.
+//! Each [`member`] is a child process on a loopback address unique to the run, so runs can be concurrent. The first member is never killed,
+//! so its leaks accumulate.
 
 mod cluster;
 mod growth;
@@ -25,7 +24,7 @@ use growth::Sample;
 use load::Load;
 pub(crate) use member::ROLE as MEMBER_ROLE;
 
-/// Between two samples, and so many of them between two faults.
+/// Sampling interval, and the number of samples between faults.
 const SAMPLE: Duration = Duration::from_secs(10);
 const SAMPLES_A_FAULT: usize = 3;
 

@@ -1,4 +1,4 @@
-//! What a process takes of the machine: processor time by the names of its threads, and memory.
+//! Process resource usage: CPU time by thread name, and memory.
 
 use std::fs;
 use std::ops::{Add, Sub};
@@ -6,34 +6,31 @@ use std::ops::{Add, Sub};
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-/// The controllers and their calls.
+/// Thread name for the controllers and their API calls.
 pub const LEADER: &str = "leader";
-/// Consensus and its transport, applying, log and snapshots. The names of the disk's threads begin so, too.
+/// Thread name prefix for Raft, its transport, the state machine and disk I/O.
 pub const STORE: &str = "store";
-/// The one reader that routes what happens to the feeds, and the others that follow the store on a voter.
+/// Thread name for watch fan-out and the voter's other store watchers.
 pub const FEEDS: &str = "feeds";
-/// The connections of nodes: their beats, what they are told, and the API's work for their calls.
+/// Thread name for node connections: heartbeats, watch streams and their API calls.
 pub const NODES: &str = "nodes";
-/// The API's work for users.
+/// Thread name for user API requests.
 pub const USERS: &str = "users";
-/// All parts of the control plane. Threads of other names only look on.
+/// The measured thread groups. Other threads belong to the harness.
 pub const PARTS: [&str; 5] = [LEADER, STORE, FEEDS, NODES, USERS];
 
-/// Milliseconds of processor time, for each of [`PARTS`].
+/// CPU time in milliseconds for each of [`PARTS`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct CpuTime(pub [f64; PARTS.len()]);
 
 impl CpuTime {
-    /// What the process of this id has spent since it began.
-    ///
-    /// # Errors
-    /// It has ended, or the kernel does not count.
+    /// Reads a process's cumulative CPU time.
     pub fn spent(process: u32) -> anyhow::Result<Self> {
         let (mut spent, mut is_counted) = (Self::default(), false);
         for thread in fs::read_dir(format!("/proc/{process}/task"))? {
             let thread = thread?.path();
             let read = |file: &str| fs::read_to_string(thread.join(file));
-            // One that has just ended is not there any more.
+            // The thread may have just exited.
             let (Ok(name), Ok(times)) = (read("comm"), read("schedstat")) else { continue };
             let nanoseconds = times.split(' ').next().and_then(|text| text.parse::<f64>().ok());
             is_counted |= nanoseconds.is_some_and(|it| it > 0.0);
@@ -45,13 +42,12 @@ impl CpuTime {
         Ok(spent)
     }
 
-    /// Of all parts.
     #[must_use]
     pub fn total(self) -> f64 {
         self.0.iter().sum()
     }
 
-    /// Each part so many times.
+    /// Scales each component by `factor`.
     #[must_use]
     pub fn times(self, factor: f64) -> Self {
         Self(self.0.map(|part| part * factor))
@@ -66,7 +62,7 @@ impl Add for CpuTime {
     }
 }
 
-/// No part is less than nothing.
+/// Subtraction saturates at zero.
 impl Sub for CpuTime {
     type Output = Self;
 
@@ -75,10 +71,7 @@ impl Sub for CpuTime {
     }
 }
 
-/// Memory of a process that is not swapped out: now, and at most so far.
-///
-/// # Errors
-/// It has ended.
+/// Returns a process's current and peak RSS.
 pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let mib = |name: &str| {
@@ -89,10 +82,7 @@ pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
     Ok([mib("VmRSS:")?, mib("VmHWM:")?])
 }
 
-/// A runtime whose threads count for a part.
-///
-/// # Errors
-/// There are no threads to be had.
+/// Creates a runtime whose threads are attributed to `part`.
 pub fn runtime(part: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.global_queue_interval(podium_uplink::large_cluster::QUEUES_IN_TURN);

@@ -1,13 +1,12 @@
-//! What users ask of a cluster here: Deployments of a small web server, and Services.
+//! Workload manifests for scale tests: web server Deployments and Services.
 
 use podium_types::Step;
 use podium_types::kind::resources;
 use serde_json::{Value, json};
 
-/// Where it all is.
 pub const NAMESPACE: &str = "default";
 
-/// Creates a Deployment of so many pods. `rules` are added to the pods' spec: where they may run.
+/// Creates a Deployment. `rules` adds scheduling constraints to its pod spec.
 #[must_use]
 pub fn deploy(name: &str, replicas: usize, rules: &Value) -> Step {
     let mut spec = json!({"containers": [{
@@ -32,7 +31,7 @@ pub fn deploy(name: &str, replicas: usize, rules: &Value) -> Step {
     Step::Create { resource: resources::DEPLOYMENTS, object }
 }
 
-/// Rules by which the pods of a Deployment must be spread evenly over all nodes.
+/// Returns a required topology spread constraint across nodes.
 #[must_use]
 pub fn spread(name: &str) -> Value {
     json!({"topologySpreadConstraints": [{
@@ -41,7 +40,7 @@ pub fn spread(name: &str) -> Value {
     }]})
 }
 
-/// Rules by which no two of them may be on one node.
+/// Returns a required pod anti-affinity across nodes.
 #[must_use]
 pub fn apart(name: &str) -> Value {
     json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{
@@ -66,7 +65,7 @@ pub fn namespace(name: &str) -> Step {
     Step::Create { resource: resources::NAMESPACES, object }
 }
 
-/// The same creation in another namespace.
+/// Moves a creation request to another namespace.
 #[must_use]
 pub fn within(namespace: &str, mut step: Step) -> Step {
     if let Step::Create { object, .. } = &mut step {

@@ -1,8 +1,7 @@
-//! What the control plane does for a pod, from its Deployment until it runs: calls of the API and transactions of the store.
+//! Regression test for the API calls and store transactions per pod, from Deployment creation to Running.
 //!
-//! Counts, not times, and the same on every machine: leader, nodes and user take turns on one thread, the store answers at the
-//! next turn, ids are numbers in a row and the clock stands timeless. The bounds are what the control plane does today, with
-//! nothing added. Whoever makes it do less lowers them.
+//! It is deterministic: one thread, sequential IDs and a frozen clock. The bounds equal the current counts; lower them after an
+//! optimization.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -36,17 +35,14 @@ use serde_json::Value;
 const NODES: usize = 20;
 const PODS: usize = 200;
 
-/// One for each pod: its node reports it. What the leader writes of many pods (they are created, bound, and both is told in events)
-/// shares transactions.
-///
-/// The rest is for the Deployment, however many pods it has: itself, its ReplicaSet, an event, two patches, and three statuses
-/// of each. They are so few because the nodes report together, when all pods are bound.
+/// One transaction per pod for its status; the leader batches creations, bindings and Events. The constant covers the Deployment, its
+/// ReplicaSet, an Event, two patches and three statuses of each.
 const TRANSACTIONS_MAX: usize = PODS + 22;
 
-/// A pod is created, bound, told of twice, and read and reported by its node.
+/// Per pod: create, bind, two Events, and the node's read and status update.
 const CALLS_MAX: usize = 6 * PODS + 11;
 
-/// What was asked of the API and of the store.
+/// Counts of API calls and store transactions.
 #[derive(Debug, Default)]
 struct Counts {
     /// By verb and resource.
@@ -56,7 +52,7 @@ struct Counts {
 
 type Shared = Arc<Mutex<Counts>>;
 
-/// The API's rules. They are asked once for every call.
+/// Authorizer that counts API calls.
 struct CountingRules {
     rules: ClusterAuthorizer,
     counts: Shared,
@@ -72,7 +68,7 @@ impl Authorizer for CountingRules {
     }
 }
 
-/// A store that lets others go on before it commits, as one with a disk does.
+/// Store that counts transactions and yields before each commit, as a real disk would.
 struct CountingStore {
     store: EphemeralStore,
     counts: Shared,
@@ -137,7 +133,7 @@ async fn next_turn() {
     .await;
 }
 
-/// Surroundings, clock and ids of a world in which no time passes: what needs any never happens.
+/// Environment with a frozen clock and sequential IDs. Timers never fire.
 #[derive(Default)]
 struct FrozenTimeEnv(AtomicU64);
 
@@ -169,7 +165,7 @@ impl Clock for FrozenTimeEnv {
 
 impl IdSource for FrozenTimeEnv {
     fn random(&self) -> u128 {
-        // Far apart, so that what is cut from them differs too.
+        // Spread the IDs so that their truncated forms differ too.
         let count = u128::from(self.0.fetch_add(1, Ordering::Relaxed) + 1);
         count.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
     }
@@ -182,7 +178,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// With its nodes, and at rest.
+    /// Creates an idle cluster with its nodes.
     fn new() -> Self {
         let counts = Shared::default();
         let timeless = Arc::new(FrozenTimeEnv::default());
@@ -233,7 +229,7 @@ impl Cluster {
         pods.collect()
     }
 
-    /// The leader does what there is to do, then the nodes, then the leader again.
+    /// Runs the leader, the nodes and the leader again.
     fn run(&mut self) {
         self.pool.run_until_stalled();
         let pods = self.pods();
@@ -246,7 +242,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_pod_costs_no_more_than_it_did() {
+fn pod_startup_stays_within_operation_budget() {
     let mut cluster = Cluster::new();
     *cluster.counts.lock().unwrap() = Counts::default();
     cluster.ask(deploy("web", PODS, &Value::Null));

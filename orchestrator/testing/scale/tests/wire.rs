@@ -1,9 +1,9 @@
-//! The program itself, as small as it goes: processes, TLS, feeds and beats.
+//! Smoke test of `podium-scale` with real processes, TLS, watch streams and heartbeats.
 
 use std::process::Command;
 
 #[test]
-fn hollow_nodes_on_the_wire_run_pods_and_are_told_of_endpoints() {
+fn hollow_nodes_run_pods_and_receive_endpoints() {
     let folder = tempfile::tempdir().expect("a folder");
     let arguments = "--nodes 10 --members 3 --pods 20 --factor 5 --deadline 120 --stories pods,services,endpoint";
     let mut program = Command::new(env!("CARGO_BIN_EXE_podium-scale"));

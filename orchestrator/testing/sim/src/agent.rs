@@ -1,8 +1,7 @@
-//! A node's agent with a runtime of cardboard: the shipped [`NodePods`] decides, nothing really runs.
+//! Simulated node agent (kubelet): the production [`NodePods`] state machine with a fake runtime.
 //!
-//! Job: tell it of the pods that are bound to this node, and carry out its commands on [`host::Host`], which stands for shims,
-//! containers, network and images. The host belongs to the machine, not to the node program: it survives when only the
-//! program is killed, and loses its sandboxes when power is lost.
+//! It executes commands on [`host::Host`], which simulates shims, containers, networking and images. The host survives a daemon restart,
+//! and loses its sandboxes on power loss.
 
 pub(crate) mod disks;
 mod effect;
@@ -32,7 +31,7 @@ use host::Host;
 /// How long the agent sleeps when no pod asks to be woken.
 const IDLE: Duration = Duration::from_secs(3_600);
 
-/// What one node's agent knows.
+/// The state of one node's agent.
 pub(crate) struct Agent {
     name: String,
     host: Host,
@@ -50,7 +49,7 @@ enum AgentEvent {
     Woken,
 }
 
-/// Runs the agent of the node `name` for as long as its life lasts.
+/// Runs the agent of the node `name` until the node crashes.
 pub(crate) async fn run(name: String, host: Host, store: SimStore, access: ApiClient) {
     let settings = Settings::shipped(host.addresses());
     let node = NodePods::new(settings, Resources::from(&host.allocatable()));
@@ -102,7 +101,7 @@ impl Agent {
         }
     }
 
-    /// Takes the pods as they are now, and a watch of what follows.
+    /// Lists the pods and starts a watch.
     async fn list(&mut self, store: &SimStore) -> Result<Watch, ()> {
         let prefix = ObjectKey::prefix(&resources::PODS, None);
         loop {
@@ -130,7 +129,7 @@ impl Agent {
 
     /// The pod, if it is bound to this node.
     fn bound(&self, record: &Record) -> Option<Arc<Pod>> {
-        // Objects at rest are canonical: what does not say this is not this node's, and need not be decoded.
+        // Stored JSON is canonical, so a substring check avoids decoding other nodes' pods.
         let bound = format!("\"nodeName\":\"{}\"", self.name);
         if !std::str::from_utf8(&record.value).ok()?.contains(&bound) {
             return None;
@@ -140,7 +139,7 @@ impl Agent {
         (pod.spec.as_ref()?.node_name.as_deref() == Some(&self.name)).then(|| Arc::new(pod))
     }
 
-    /// Lets the node decide, and begins what it says.
+    /// Runs a state machine step and starts its commands.
     fn decide(&mut self, decide: impl FnOnce(&mut NodePods, Now, &mut Vec<NodeCommand>)) {
         let mut commands = Vec::new();
         let now = self.access.now();

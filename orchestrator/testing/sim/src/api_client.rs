@@ -1,8 +1,6 @@
-//! How parts of the cluster and its users reach the API: a request, carried to a member, done there by the shipped
-//! pipeline.
+//! Simulated API client: requests cross the simulated network and run in a member's production pipeline.
 //!
-//! As in the real cluster, a write runs its whole pipeline where it arrives, mostly on the leader; now and then on
-//! another voter, whose store passes the transaction on, so that two servers decide at the same time.
+//! Most writes go to the leader. Some go to another voter, whose store forwards the transaction, so that two API servers race.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -25,10 +23,10 @@ use crate::executor;
 use crate::network::{DeliveryError, Work};
 use crate::runtime::{SimRuntime, Sleep};
 
-/// How long a client of the API waits.
+/// API client timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A clock of the node whose number it has.
+/// The clock of the node with this number.
 struct NodeTime(u16);
 
 impl Clock for NodeTime {
@@ -57,7 +55,7 @@ impl IdSource for SeededIds {
 /// The pipeline of a node over a store.
 pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>) -> Pipeline {
     let mut config = Config { bugs: cluster.mistakes().api, ..Config::default() };
-    // Where nodes are simulated whole they say themselves which addresses they have.
+    // Fully simulated nodes report their own addresses.
     if cluster.load() == WorkloadKind::Forming {
         let cidr = Cidr::new(Ipv4Addr::new(10, 244, 0, 0), 16);
         config.pods = Some(PodRange { cidr, node_prefix: 24 });
@@ -224,7 +222,7 @@ impl ApiClient {
         }
     }
 
-    /// The leader, as far as anybody knows; sometimes any other.
+    /// Chooses an API server: usually the presumed leader, sometimes another member.
     fn server(&self) -> u16 {
         let numbers = self.cluster.numbers();
         let leader = self.cluster.leader();
@@ -234,7 +232,7 @@ impl ApiClient {
         })
     }
 
-    /// Makes the node's object, or puts its status right if it is there.
+    /// Creates the Node, or updates its status if it exists.
     pub(crate) async fn ensure_node(&self, name: &str, node: Value) {
         let status = node["status"].clone();
         let request = Request::Create { resource: resources::NODES, object: node };
@@ -247,8 +245,7 @@ impl ApiClient {
         }
     }
 
-    /// Makes a call until it is known what came of it, for as long as it takes. What is refused because of the server's
-    /// state is tried again too.
+    /// Retries a request until its outcome is known, including after transient rejections.
     pub(crate) async fn insist(&self, request: Request) -> Outcome {
         loop {
             match self.call(request.clone()).await {
@@ -264,7 +261,7 @@ impl ApiClient {
     }
 }
 
-/// Whether the same request may well be carried out a little later.
+/// Returns whether an error is transient.
 pub(crate) fn is_passing(status: &Status) -> bool {
     matches!(status.code, 429 | 500 | 503 | 504 | 507)
 }

@@ -1,4 +1,4 @@
-//! Many seeds, a few at a time, and one table for all of them.
+//! `podium-sim run`: runs many seeds in parallel and summarizes them.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ struct Total {
     coverage: Coverage,
 }
 
-/// What a report says in one line.
+/// Formats a report as one line.
 pub(crate) fn line(report: &Report) -> String {
     format!(
         "seed {}: trace {:016x}, {:.0} s of virtual time, {} polls, {} transactions, {} terms, {} checks",
@@ -53,7 +53,7 @@ pub(crate) fn run_many(many: &BatchArgs) -> ExitCode {
     if many.bug.is_some() {
         return found_planted(&total);
     }
-    // One load alone never meets what happens to others.
+    // A single workload cannot cover every fault kind.
     let missing = if many.load.is_none() { total.coverage.missing() } else { Vec::new() };
     for fault in &missing {
         println!("never happened: {fault}");

@@ -1,17 +1,7 @@
-//! Machines that form a cluster: the shipped `podium_bootstrap` on simulated disks and links, from blank disks on.
+//! Cluster bootstrap simulation: the production `podium_bootstrap` on simulated disks and links.
 //!
-//! ```text
-//!   story ── nemesis ──► disks · network · power                    (what goes wrong while they form)
-//!     │                      ▲
-//!     ├── life (per boot) ── podium_bootstrap::Formation ── meeting ── network
-//!     │                      │
-//!     └── end ◄── census ◄───┴── all that machines say, accept and make  (the rules of forming)
-//!          ▲
-//!         live                                                            (then, if not all are members)
-//! ```
-//!
-//! A machine is a disk with an identity. A new disk is another machine at the same place, with the same name. The sessions
-//! are simulated: a hello and its answer, a proposal, a request for a place are exchanges on the network.
+//! The nemesis injects faults during bootstrap, the census checks every message against the safety rules, and the end state is checked for
+//! liveness. A machine's identity is its disk, so a replaced disk is a new machine with the same name.
 
 pub(crate) mod boot;
 pub(crate) mod checker;
@@ -40,32 +30,31 @@ pub(crate) use scenario::form;
 /// How many machines form the cluster.
 const EXPECT: u32 = 3;
 
-/// With more, two sets of first members could be disjoint.
+/// With more nodes, two initial member sets could be disjoint.
 pub(crate) const MOST_NODES: u16 = 2 * EXPECT as u16 - 1;
 
-/// As `podium_peer::PeerTimeouts` has them: between two hellos, and how long a silent machine is seen.
+/// Hello interval and peer timeout, as in `podium_peer::PeerTimeouts`.
 const HELLO: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// How many new disks a run may use. With fewer than twice the expected number in all, no two sets of first members are
-/// disjoint, and two clusters are always a mistake.
+/// Returns the allowed disk replacements. With fewer than twice the expected machines in total, two clusters are always a bug.
 fn disks_to_spare(nodes: u16) -> u16 {
     MOST_NODES.saturating_sub(nodes)
 }
 
-/// The machine that a disk makes of a node. `generation` counts the node's disks.
+/// Generates the machine identity for a node's disk generation.
 pub(crate) fn machine(core: &Core, node: u16, generation: u16) -> MachineIdentity {
     let mut public_key = vec![0; 16];
     core.fill(&mut public_key);
     MachineIdentity { member: member_of(node, generation).0, name: name_of(node), public_key }
 }
 
-/// One of so many.
+/// Returns a random index below `count`.
 fn pick(count: usize) -> usize {
     usize::try_from(executor::with(|core| core.below(count as u64))).unwrap_or(0)
 }
 
-/// Does something on the harness's time.
+/// Schedules an action on the harness clock.
 fn later(after: Duration, act: impl FnOnce() + Send + 'static) {
     drop(spawn_in(Incarnation::HARNESS, async move {
         Sleep::after(after).await;

@@ -1,7 +1,7 @@
-//! The machines of one run: boot, crash and restart of nodes that each run the shipped store on a simulated disk.
+//! Simulated cluster: boots, crashes and restarts nodes that run the production store on simulated disks.
 //!
-//! Job: keep track of which life of which node has which store, carry messages into it, and report to the ledger what a
-//! member says of itself. What goes wrong and when is `nemesis`; what clients do is `workload`.
+//! It routes messages to each node's current store and reports member status to the ledger. `nemesis` injects faults and `workload` runs
+//! clients.
 
 mod audit;
 mod start;
@@ -34,7 +34,7 @@ use crate::versions::Versions;
 /// The store as the simulator runs it.
 pub type SimStore = Arc<Store<SimRuntime>>;
 
-/// Clients live at addresses from here on: on the network, but no members.
+/// First network address of the clients, which are not members.
 pub const FIRST_CLIENT: u16 = 1_000;
 
 /// A cluster and everything around it. Clones are the same cluster.
@@ -48,46 +48,45 @@ pub struct Cluster {
     census: Arc<Mutex<BootstrapChecker>>,
     followers: Arc<Mutex<Followers>>,
     fleet: Arc<Mutex<Fleet>>,
-    /// Of the store that was founded last, see [`podium_store::era`].
+    /// The latest recovery epoch; see [`podium_store::era`].
     era: Arc<AtomicU64>,
-    /// Where clients use the store itself; elsewhere all nodes run the version that ships.
+    /// Node versions for store-only runs. Other runs use the current version everywhere.
     versions: Arc<Mutex<Versions>>,
     setup: Setup,
 }
 
-/// What a run's cluster is like.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// What runs beside the store.
     pub load: WorkloadKind,
-    /// The mistakes that it makes.
+    /// Injected bugs.
     pub mistakes: PlantedBugs,
-    /// When logs are cut.
+    /// Log compaction thresholds.
     pub log_limits: LogLimits,
     /// Whether members encrypt their disks, and change their keys often.
     pub encrypts: bool,
-    /// How long a leader's controllers work on each thing that comes in or is begun.
+    /// Simulated controller processing time per work item.
     pub work: Duration,
 }
 
-/// What runs on the nodes beside the store.
+/// The components and workload that run on top of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkloadKind {
-    /// Nothing: clients use the store itself.
+    /// Only the store, which clients use directly.
     Store,
     /// The leader's controllers and scheduler, and an agent on each node: users use the API.
     Orchestrator,
-    /// The same, and users ask for StatefulSets, DaemonSets, Jobs and CronJobs.
+    /// The orchestrator with StatefulSets, DaemonSets, Jobs and CronJobs.
     Workloads,
-    /// The same, and tenants ask for more than there is, beside a service that scales with its load.
+    /// The orchestrator with oversubscribed tenants and an autoscaled service.
     Tenants,
-    /// The same, and users ask for claims, which drivers and an administrator serve.
+    /// The orchestrator with PVCs, volume drivers and an administrator.
     Claims,
-    /// What makes a cluster of blank machines, and then as [`WorkloadKind::Store`].
+    /// Cluster bootstrap from blank machines, followed by [`WorkloadKind::Store`].
     Forming,
-    /// The leader's controllers, and what chooses voters: machines are lost for good, and others come.
+    /// The controllers with voter selection, while machines are destroyed and replaced.
     Voters,
-    /// The leader's controllers, and machines that go from one version to the next.
+    /// The controllers with rolling OS upgrades.
     Upgrade,
 }
 
@@ -115,22 +114,22 @@ impl fmt::Display for WorkloadKind {
 
 struct Node {
     disk: SimDisk,
-    /// The folder of the machine's identity, on the same drive.
+    /// The machine's identity directory, on the same drive.
     identity: SimDisk,
-    /// How many new drives it has had.
+    /// Number of disk replacements.
     generation: u16,
-    /// The sessions of this life.
+    /// Discovery sessions of the current boot.
     meeting: Option<Discovery>,
     host: Option<Host>,
     /// Whether this node leads and its driver has nothing to do.
     idle: bool,
     life: Option<Incarnation>,
     store: Option<SimStore>,
-    /// The kinds that this life has read: each call has a pipeline of its own, and would read their definitions anew.
+    /// Kind registry, cached per boot because each request builds its own pipeline.
     registry: Registry,
-    /// Where beats go that arrive in this life.
+    /// Heartbeat receiver of the current boot.
     pulse: Option<Heartbeats>,
-    /// The highest revision and term that this life has shown.
+    /// The highest revision and term observed in the current boot.
     seen: MemberProgress,
 }
 
@@ -185,13 +184,13 @@ impl Cluster {
         cluster
     }
 
-    /// The machine that a node's disk makes it.
+    /// Records the machine identity for a node's disk generation.
     fn identify(&self, node: u16, generation: u16) {
         let machine = executor::with(|core| bootstrap::machine(core, node, generation));
         self.census().install(node, machine);
     }
 
-    /// Makes the disk of a node blank that is off; it has another id from then on. Gives how many it has had before.
+    /// Wipes a powered-off node's store, which changes its member ID, and returns its generation.
     pub(crate) fn forget_store(&self, node: u16) -> Option<u16> {
         let mut nodes = self.lock();
         let slot = nodes.get_mut(&node)?;
@@ -209,7 +208,7 @@ impl Cluster {
         self.identify(node, generation);
     }
 
-    /// What machines have said of themselves while they form a cluster.
+    /// Returns the record of bootstrap messages.
     pub(crate) fn census(&self) -> MutexGuard<'_, BootstrapChecker> {
         self.census.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -219,7 +218,7 @@ impl Cluster {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The mirrors of those that follow the cluster.
+    /// Returns the workers' watch caches.
     pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -229,40 +228,39 @@ impl Cluster {
         self.fleet.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets go of all nodes when the run is over. They hold the cluster that holds them, so it would stay in memory.
+    /// Drops all nodes after a run, to break their reference cycle with the cluster.
     pub fn disband(&self) {
         let nodes = std::mem::take(&mut *self.lock());
         drop(nodes);
     }
 
-    /// What runs beside the store.
     #[must_use]
     pub fn load(&self) -> WorkloadKind {
         self.setup.load
     }
 
-    /// How long a leader's controllers work on one thing.
+    /// Returns the controller processing time per work item.
     pub(crate) fn work(&self) -> Duration {
         self.setup.work
     }
 
-    /// The mistakes that the cluster makes.
+    /// Returns the injected bugs.
     #[must_use]
     pub fn mistakes(&self) -> PlantedBugs {
         self.setup.mistakes
     }
 
-    /// The objects of the API as the established history has them.
+    /// Returns the API objects according to the canonical history.
     pub fn rules(&self) -> MutexGuard<'_, Invariants> {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The machine under a node, if pods run there.
+    /// Returns a node's simulated runtime, if it runs pods.
     pub(crate) fn host(&self, node: u16) -> Option<Host> {
         self.lock().get(&node)?.host.clone()
     }
 
-    /// The machines under all nodes.
+    /// Returns the simulated runtimes of all nodes.
     pub(crate) fn hosts(&self) -> BTreeMap<u16, Host> {
         self.lock()
             .iter()
@@ -270,7 +268,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Says whether the node leads and its driver is idle.
+    /// Records whether the node is the leader with idle controllers.
     pub(crate) fn set_idle(&self, node: u16, idle: bool) {
         if let Some(node) = self.lock().get_mut(&node) {
             node.idle = idle;
@@ -284,26 +282,25 @@ impl Cluster {
         leader.is_some_and(|leader| self.lock().get(&leader).is_some_and(|node| node.idle))
     }
 
-    /// Whether a member with this term has nothing of the store that there is now, but of one before it, or none. What it says of its
-    /// state is the last that it knew.
+    /// Returns whether this term predates the current recovery epoch, so that the member's state is stale.
     pub(crate) fn is_past(&self, term: u64) -> bool {
         era(term) < self.era.load(Ordering::Relaxed)
     }
 
-    /// A survivor that has everything up to this revision is about to go on without the others.
+    /// Records a forced recovery from a survivor at this revision.
     pub(crate) fn recovered(&self, revision: Revision) {
         self.coverage.count(Fault::LostQuorum);
         self.ledger().recovered(revision.0);
     }
 
-    /// An auditor begins with this view.
+    /// Records an audit watcher's initial view.
     fn begun(&self, who: &str, view: &View) {
         if self.ledger().begun(who, view) {
             *self.rules() = Invariants::of_survivor(view);
         }
     }
 
-    /// An auditor was told all of a revision.
+    /// Records a complete revision from an audit watcher.
     fn delivered(&self, who: &str, revision: u64, facts: Vec<KeyChange>) {
         tracing::trace!(who, revision, ?facts, "delivered");
         let mut ledger = self.ledger();
@@ -327,7 +324,7 @@ impl Cluster {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The judge.
+    /// Returns the consistency checker.
     pub fn ledger(&self) -> MutexGuard<'_, ConsistencyChecker> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -338,7 +335,7 @@ impl Cluster {
         &self.network
     }
 
-    /// What took effect so far.
+    /// Returns the counts of faults that took effect.
     #[must_use]
     pub fn coverage(&self) -> &Coverage {
         &self.coverage
@@ -356,7 +353,7 @@ impl Cluster {
         self.lock().get(&node).map(|node| node.disk.clone())
     }
 
-    /// The folder of a node's identity.
+    /// Returns a node's identity directory.
     pub(crate) fn identity(&self, node: u16) -> Option<SimDisk> {
         self.lock().get(&node).map(|node| node.identity.clone())
     }
@@ -366,7 +363,7 @@ impl Cluster {
         member_of(node, self.lock().get(&node).map_or(0, |node| node.generation))
     }
 
-    /// The running life of a node.
+    /// Returns a node's current boot, if it is running.
     #[must_use]
     pub fn life(&self, node: u16) -> Option<Incarnation> {
         let life = self.lock().get(&node)?.life?;
@@ -380,7 +377,7 @@ impl Cluster {
         self.lock().get(&node)?.store.clone()
     }
 
-    /// What the API of a node serves.
+    /// Returns the kinds that a node's API serves.
     pub(crate) fn registry(&self, node: u16) -> Registry {
         self.lock().get(&node).map(|node| node.registry.clone()).unwrap_or_default()
     }
@@ -391,7 +388,7 @@ impl Cluster {
         self.numbers().into_iter().filter(|node| self.life(*node).is_some()).collect()
     }
 
-    /// The members of the cluster as its founders know them.
+    /// Returns the initial members.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.numbers()
@@ -400,7 +397,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Whether no member has ever led: only then may a blank member found the cluster.
+    /// Returns whether no leader has existed yet. Only then may a blank member bootstrap.
     #[must_use]
     pub fn founding(&self) -> bool {
         self.ledger().terms_led() == 0
@@ -417,7 +414,7 @@ impl Cluster {
             .map(|(node, _)| node)
     }
 
-    /// What every running member says of itself.
+    /// Returns the status of every running member.
     #[must_use]
     pub fn statuses(&self) -> Vec<(u16, Status)> {
         self.numbers()
@@ -426,7 +423,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Holds what a member says of itself against the ledger.
+    /// Checks a member's status against the ledger.
     pub fn observe(&self, node: u16) {
         let Some(store) = self.store(node) else { return };
         let (standing, applied) = (store.standing(), store.local().revision().0);
@@ -461,7 +458,7 @@ impl Cluster {
         seen.into_iter().chain(now).filter(counts).map(|seen| seen.applied).max().unwrap_or(0)
     }
 
-    /// Takes power from a node, and leaves on its disk what a cut leaves.
+    /// Cuts a node's power, which may lose unsynced writes.
     pub fn crash(&self, node: u16) {
         if self.life(node).is_some() {
             tracing::info!(node, "crash");
@@ -470,7 +467,7 @@ impl Cluster {
         }
     }
 
-    /// Gives power to a node that is off; nothing happens to one that runs.
+    /// Boots a node unless it is running.
     pub fn boot(&self, node: u16) {
         if self.life(node).is_some() {
             return;
@@ -536,33 +533,33 @@ impl Cluster {
         }
     }
 
-    /// From now on hellos for this node go here.
+    /// Registers the node's discovery handler.
     pub(crate) fn meet_with(&self, node: u16, meeting: &Discovery) {
         if let Some(node) = self.lock().get_mut(&node) {
             node.meeting = Some(meeting.clone());
         }
     }
 
-    /// What answers hellos on a node that runs.
+    /// Returns a running node's discovery handler.
     pub(crate) fn meeting(&self, node: u16) -> Option<Discovery> {
         self.life(node)?;
         self.lock().get(&node)?.meeting.clone()
     }
 
-    /// From now on beats for this node go here.
+    /// Registers the node's heartbeat receiver.
     pub(crate) fn hear_with(&self, node: u16, pulse: &Heartbeats) {
         if let Some(node) = self.lock().get_mut(&node) {
             node.pulse = Some(pulse.clone());
         }
     }
 
-    /// What hears beats on a node that runs.
+    /// Returns a running node's heartbeat receiver.
     pub(crate) fn pulse(&self, node: u16) -> Option<Heartbeats> {
         self.life(node)?;
         self.lock().get(&node)?.pulse.clone()
     }
 
-    /// How messages find the store of a member.
+    /// Returns the Raft message handler of a member.
     fn serve(&self, member: MemberId) -> Option<Serve> {
         let node = node_of(member);
         let store = self.store(node).filter(|_| self.member(node) == member)?;
@@ -577,10 +574,7 @@ impl Cluster {
         }))
     }
 
-    /// Waits until `done` holds, asking ten times a second.
-    ///
-    /// # Errors
-    /// [`Violation::Stuck`] with `what` and the members' states after `limit`.
+    /// Polls `done` ten times a second. After `limit`, returns [`Violation::Stuck`] with `what` and the members' states.
     pub async fn wait_until(
         &self,
         what: &str,

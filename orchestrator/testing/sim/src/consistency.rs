@@ -1,12 +1,10 @@
-//! The judge of the store: one canonical history, and everything anybody was told held against it.
+//! Store consistency checker: every observation is compared with one canonical history.
 //!
-//! Job: the first watcher to deliver a revision says what that revision was; from then on every other watcher, every
-//! view, every acknowledgement and every refusal, on any member and in any life, must agree with it. Since the store
-//! gives one revision to each committed transaction, that is all linearizability needs: real time bounds which revision
-//! an answer may carry, and the revision says what the answer must hold.
+//! The first watcher to deliver a revision defines it, and all other watches, views, acknowledgements and rejections must agree. Each
+//! transaction has one revision, so this checks linearizability: real time bounds a response's revision, which determines its contents.
 //!
-//! What is observed of a revision that no watcher has delivered yet waits until one has; [`ConsistencyChecker::close`] refuses
-//! observations that are left over, which is how a lost acknowledged write shows if nothing contradicts it before.
+//! Observations of undelivered revisions wait. [`ConsistencyChecker::close`] rejects any that remain, which detects lost acknowledged
+//! writes.
 
 mod history;
 mod observation;
@@ -20,94 +18,91 @@ pub(crate) use history::KeyState;
 pub use history::{History, KeyChange};
 use observation::Observation;
 
-/// No run commits so many transactions: a revision that is so far ahead is one of a store that was founded anew.
+/// A revision jump this large indicates a forced recovery.
 const FAR: u64 = 1_000_000;
 
-/// What the store did that it must never do.
+/// A violated safety or liveness property.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// Two members led in one term.
     #[error("term {term} has two leaders, {first} and {second}")]
     TwoLeaders {
-        /// The term.
         term: u64,
-        /// Who was seen first.
+        /// The first leader observed.
         first: MemberId,
-        /// Who else.
+        /// The second leader observed.
         second: MemberId,
     },
-    /// Two accounts of one revision differ.
+    /// Two observations of one revision differ.
     #[error("revision {revision}: {who} says {claimed}, but it was {known}")]
     Contradiction {
-        /// The revision.
         revision: u64,
-        /// Who says it.
+        /// The observer.
         who: String,
-        /// What is said.
+        /// The new observation.
         claimed: String,
-        /// What was established before.
+        /// The canonical history's version.
         known: String,
     },
     /// A watcher got events out of order, twice, or not at all.
     #[error("the watch of {who} is broken: {what}")]
     BrokenWatch {
-        /// Which watcher.
+        /// The watcher.
         who: String,
-        /// What it got.
+        /// The offending events.
         what: String,
     },
-    /// An answer does not hold what was acknowledged before the question.
+    /// A response misses a write that was acknowledged before the request.
     #[error(
         "{who} answered at revision {answered}, although {promised} had been acknowledged before it was asked"
     )]
     Stale {
-        /// Who answered.
+        /// The responding member.
         who: String,
         /// The revision of the answer.
         answered: u64,
-        /// The least it had to be.
+        /// The minimum allowed revision.
         promised: u64,
     },
     /// One transaction happened twice.
     #[error("the transaction of {tag} happened at revision {first} and again at {second}")]
     Repeated {
-        /// What it put.
+        /// The transaction's unique value.
         tag: String,
-        /// Where first.
+        /// Revision of the first commit.
         first: u64,
-        /// Where again.
+        /// Revision of the second commit.
         second: u64,
     },
     /// An acknowledged transaction never became part of the history.
     #[error("{what} at revision {revision} is not in the history, which ends at {end}")]
     Missing {
-        /// What was acknowledged.
+        /// The acknowledged transaction.
         what: String,
-        /// At which revision.
         revision: u64,
-        /// The last revision anybody has seen.
+        /// The highest observed revision.
         end: u64,
     },
-    /// A guard was decided wrongly.
+    /// A transaction precondition was evaluated incorrectly.
     #[error("{what} was refused for a guard that held at every revision it may have met")]
     WrongRefusal {
         /// The transaction.
         what: String,
     },
-    /// Something above the store broke one of its own rules.
+    /// An invariant above the store was violated.
     #[error("{0}")]
     Rule(String),
-    /// Faults ended, time passed, and the cluster did not come to rest where it should.
+    /// The cluster did not converge after the faults ended.
     #[error("no progress after healing: {0}")]
     Stuck(String),
 }
 
-/// Real time's bound on an answer, taken when the question is asked.
+/// The real-time lower bound for a response, captured when the request is sent.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBound {
-    /// The highest revision that somebody had been told of by then.
+    /// The highest revision that any client had observed.
     promised: u64,
-    /// How often the store had been founded anew.
+    /// The number of forced recoveries so far.
     recoveries: usize,
 }
 
@@ -116,12 +111,12 @@ pub struct ReadBound {
 pub struct ConsistencyChecker {
     history: History,
     leaders: BTreeMap<u64, MemberId>,
-    /// The highest revision that any client has been told of.
+    /// The highest revision that any client has observed.
     promised: u64,
     waiting: BTreeMap<u64, Vec<Observation>>,
     acknowledged: BTreeMap<u64, (u128, String)>,
     recoveries: usize,
-    /// The revision that a survivor had, until it has told with what it goes on.
+    /// A recovery survivor's revision, until its new initial view is recorded.
     survived: Option<u64>,
     violation: Option<Violation>,
     checks: u64,
@@ -134,7 +129,7 @@ impl ConsistencyChecker {
         self.violation.as_ref()
     }
 
-    /// How many observations were held against the history.
+    /// Returns the number of checked observations.
     #[must_use]
     pub fn checks(&self) -> u64 {
         self.checks
@@ -158,7 +153,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// `member` says that it leads `term`.
+    /// Records that `member` leads `term`.
     pub fn leads(&mut self, member: MemberId, term: u64) {
         let first = *self.leaders.entry(term).or_insert(member);
         if first != member {
@@ -172,15 +167,14 @@ impl ConsistencyChecker {
         self.leaders.len()
     }
 
-    /// A question is asked now.
+    /// Captures the lower bound for a request that is sent now.
     #[must_use]
     pub fn ask(&self) -> ReadBound {
         ReadBound { promised: self.promised, recoveries: self.recoveries }
     }
 
-    /// A survivor goes on with what it has, up to this revision and perhaps a little more. What was told behind it may be lost, and
-    /// what was asked before may be answered by either store, so neither counts any more. Whoever is told something else about what
-    /// is asked from now on has met a second truth.
+    /// Records a forced recovery at about this revision. Later writes may be lost, and in-flight requests are no longer checked. Any
+    /// inconsistency for new requests is split brain.
     pub fn recovered(&mut self, revision: u64) {
         self.recoveries += 1;
         self.survived = Some(revision);
@@ -190,8 +184,7 @@ impl ConsistencyChecker {
         drop(self.acknowledged.split_off(&(revision + 1)));
     }
 
-    /// A watcher of everything begins with this view. The first of a store that was founded anew tells with what that goes on, as its
-    /// revisions follow no others; says whether it is that one.
+    /// Records a watcher's initial view. The first view after a recovery defines the new base state; returns whether this is that view.
     pub fn begun(&mut self, who: &str, view: &View) -> bool {
         let is_far = view.revision().0 > self.history.end() + FAR;
         let Some(had) = self.survived.take_if(|_| is_far) else {
@@ -204,7 +197,7 @@ impl ConsistencyChecker {
         true
     }
 
-    /// Whether a question was asked of the store that there is now.
+    /// Returns whether a request was sent in the current recovery epoch.
     fn counts(&self, asked: ReadBound) -> bool {
         asked.recoveries == self.recoveries
     }
@@ -216,8 +209,7 @@ impl ConsistencyChecker {
         self.settle();
     }
 
-    /// A transaction was answered. `applied` is the highest revision that any member is seen to have applied by then; one that
-    /// applied more and lost power before its answer arrived is known by what it told.
+    /// Checks a transaction's response. `applied` is the highest revision that any member is known to have applied.
     pub fn answered(
         &mut self,
         who: &str,

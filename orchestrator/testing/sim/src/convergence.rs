@@ -1,4 +1,4 @@
-//! Whether desired and observed have met: what must be true once faults, users and failures have ended.
+//! Convergence checks: observed state must match desired state after faults and user actions stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::invariants::{
     Invariants, controller, is_deleting, is_over, load_balancer, number, text,
 };
 
-/// The first thing that has not come to rest, in words.
+/// Describes the first state that has not converged.
 pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     deletions(rules)
         .or_else(|| orphans(rules))
@@ -75,7 +75,7 @@ fn replica_sets(rules: &Invariants) -> Option<String> {
     })
 }
 
-/// Each node that a DaemonSet means has one pod of its template, and no other node has any.
+/// Checks that exactly the selected nodes run one current DaemonSet pod.
 fn daemon_sets(rules: &Invariants) -> Option<String> {
     rules.of("daemonsets").find_map(|(key, set)| {
         let template = &set["spec"]["template"];
@@ -143,7 +143,7 @@ fn sandboxes(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> 
     None
 }
 
-/// A node forgets the pods that are gone, also those that went while it was off.
+/// Checks that nodes keep no records of deleted pods, including those deleted while they were off.
 fn records(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     let there: BTreeSet<&str> =
         rules.of("pods").map(|(_, pod)| text(pod, "/metadata/uid")).collect();

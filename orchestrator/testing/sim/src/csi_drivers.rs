@@ -1,7 +1,6 @@
-//! What stands for foreign drivers of volumes, and for the part of a node that opens them. No bytes are kept: they speak the protocols.
+//! Simulated CSI drivers and node volume mounting. They follow the API protocols and store no data.
 //!
-//! Each looks now and then at the established history, and makes one call for all that it finds, through a network that fails. So they
-//! are slow, late and repeat themselves, as sidecars do.
+//! They poll the canonical history and send requests over the faulty network, so like real sidecars they are slow, stale and repetitive.
 
 use std::collections::BTreeSet;
 
@@ -20,9 +19,9 @@ use crate::executor;
 use crate::invariants::{Invariants, is_deleting, is_over, text};
 use crate::runtime::Sleep;
 
-/// Its volumes are attached, and reach all nodes.
+/// A driver whose volumes need attachment and are reachable from all nodes.
 pub(crate) const FAR: &str = "far.sim";
-/// Its volumes are not attached.
+/// A driver whose volumes need no attachment.
 pub(crate) const NEAR: &str = "near.sim";
 
 /// Provisioner and attacher of both drivers.
@@ -44,7 +43,7 @@ pub(crate) async fn serve(cluster: Cluster, access: ApiClient) {
     }
 }
 
-/// A volume for one writer.
+/// Builds a single-writer PersistentVolume.
 pub(crate) fn volume(name: &str, driver: &str, class: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
@@ -81,7 +80,7 @@ fn provision(rules: &Invariants, key: &ObjectKey, claim: &Value) -> Option<Reque
     Some(Request::Create { resource: resources::PERSISTENT_VOLUMES, object })
 }
 
-/// Whatever is released goes: by its driver, or by an administrator. The built-in driver sees to its own.
+/// Deletes a released volume, as its driver or an administrator would. The built-in driver handles its own.
 fn delete(key: &ObjectKey, volume: &Value) -> Option<Request> {
     let goes = text(volume, "/status/phase") == "Released"
         && !is_deleting(volume)
@@ -105,7 +104,7 @@ fn attach(key: &ObjectKey, attachment: &Value) -> Option<Request> {
     Some(Request::Patch { key: key.clone(), part, patch })
 }
 
-/// A node says which volumes it has open, or is about to.
+/// Maintains a node's list of volumes in use.
 pub(crate) async fn open(cluster: Cluster, node: String, access: ApiClient) {
     let key = ObjectKey::new(resources::NODES, "", &node);
     loop {
@@ -156,8 +155,8 @@ fn needed(rules: &Invariants, node: &str) -> BTreeSet<String> {
     claims.filter_map(|(pod, claim)| volume(&pod.namespace, &claim)).collect()
 }
 
-/// The first thing about volumes that has not come to rest: every claim is bound unless it waits for a pod that there is not, no volume
-/// is left over, and each node may open what its pods need and no more.
+/// Returns the first unconverged volume state. Every PVC must be bound or await a consumer, no volume may leak, and each node must have
+/// exactly the volumes that its pods need.
 pub(crate) fn unrest(rules: &Invariants) -> Option<String> {
     let is_needed =
         |name: &String| rules.of("pods").any(|(_, pod)| storage::claims_of(pod).contains(name));

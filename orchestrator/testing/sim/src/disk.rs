@@ -1,12 +1,10 @@
-//! A disk that keeps exactly what it promised, and sometimes less than one hoped.
+//! Simulated disk that distinguishes written from durable data.
 //!
-//! Job: files of one node with the difference between *written* and *durable*. A power cut keeps what was synced; of
-//! what was not, each write survives whole, in part, or not at all, independently of the others, and of the changes to
-//! the directory (create, rename, remove) a prefix survives, as on a journaled filesystem. Between cuts the disk may be
-//! slow, full or without a free descriptor, and a bit may flip at rest. `seam` gives it the store's `Disk` trait, where each operation takes virtual
-//! time and may be the one in whose middle the power goes.
+//! Power loss keeps synced data. Each unsynced write independently survives, is torn or is lost, and a prefix of the directory changes
+//! survives, as on a journaling file system. The disk can also be slow, full or out of descriptors, and bits can flip at rest. `seam`
+//! implements the store's `Disk` trait, whose operations take virtual time and can be interrupted.
 //!
-//! Invariants: a rename is atomic; what was durable never changes by a power cut; an open file outlives its name.
+//! Invariants: renames are atomic, power loss never changes durable data, and an open file outlives its name.
 
 mod adapter;
 mod content;
@@ -20,7 +18,7 @@ use crate::executor::Core;
 use crate::fault::{Coverage, Fault};
 use content::{Change, Content};
 
-/// The disk of one node. It outlives the node's lives; clones are the same disk.
+/// A node's disk, which persists across reboots. Clones share it.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -30,11 +28,11 @@ pub struct SimDisk {
 
 #[derive(Default)]
 struct State {
-    /// The directory as programs see it.
+    /// The visible directory entries.
     names: BTreeMap<String, u64>,
     /// The directory as a power cut would leave it.
     durable_names: BTreeMap<String, u64>,
-    /// Changes between the two, oldest first.
+    /// Unsynced directory changes, oldest first.
     unsynced_names: Vec<NameChange>,
     files: BTreeMap<u64, File>,
     next_file: u64,
@@ -49,28 +47,28 @@ enum NameChange {
 
 #[derive(Default)]
 struct File {
-    /// As programs read it.
+    /// The visible contents.
     content: Content,
     durable: Content,
     unsynced: Vec<Change>,
     handles: usize,
 }
 
-/// What is wrong with a disk now.
+/// The active disk faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskFaults {
     /// Each operation takes up to this long on top of its own time.
     pub slowness: Duration,
-    /// Nothing that makes a file longer succeeds.
+    /// Writes that extend a file fail.
     pub full: bool,
-    /// No file can be made.
+    /// File creation fails.
     pub files_used_up: bool,
     /// One changing operation in this many loses power in its middle (0: never).
     pub cut_one_in: u64,
 }
 
 impl DiskFaults {
-    /// Trouble of one kind, drawn from the seed.
+    /// Draws one random disk fault.
     #[must_use]
     pub fn draw(core: &Core) -> Self {
         match core.below(4) {
@@ -114,17 +112,17 @@ impl SimDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets what is wrong with the disk from now on.
+    /// Sets the active disk faults.
     pub fn set_weather(&self, weather: DiskFaults) {
         self.state().weather = weather;
     }
 
-    /// Everything gone: a new disk was put in.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&self) {
         *self.state() = State::default();
     }
 
-    /// What a power cut leaves. The node's tasks must be gone.
+    /// Applies the effects of power loss. The node's tasks must be gone.
     pub fn cut_power(&self, core: &Core) {
         let mut state = self.state();
         let pending = std::mem::take(&mut state.unsynced_names);

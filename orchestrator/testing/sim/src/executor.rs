@@ -1,12 +1,11 @@
-//! One thread, one seed: the executor under every simulated node.
+//! Deterministic single-threaded executor for all simulated nodes.
 //!
-//! Job: poll the tasks of all nodes in an order drawn from the seed, move virtual time to the next timer when nothing is
-//! ready, own each task by one *life* (one boot of one node) so that a crash drops every future of that life at whatever
-//! await point it stands, and mix all of it into one trace hash. Clocks are in `clock`, the openraft face is
-//! `crate::runtime`; disks, networks and faults know nothing of tasks.
+//! It polls tasks in a seeded order, advances virtual time when none is ready, and hashes the trace. Each task belongs to a *life* (one
+//! boot of one node), so a crash drops its futures at their await points. Clocks are in `clock`, and the openraft adapter in
+//! `crate::runtime`.
 //!
-//! Invariants: no thread, no real clock, no randomness but the seed's; a future is never polled or dropped while a cell
-//! of the executor is borrowed; a dead life never runs again, and what it spawns while it is torn down is dropped unrun.
+//! Invariants: no threads, real clocks or unseeded randomness; no future is polled or dropped while executor state is borrowed; a dead life
+//! never runs again, including tasks spawned during its teardown.
 
 mod clock;
 mod task;
@@ -29,8 +28,7 @@ use task::{NextTask, ReadyQueue, TaskTable};
 pub use timers::TimerKey;
 use timers::Timers;
 
-/// After so many polls at one instant virtual time moves on all the same: computing takes time too. A thousand tasks that
-/// each wake a hundred times at one instant are already far outside what a sound cluster does, see [`Core::spins`].
+/// Polls after which virtual time is forced forward. A healthy cluster stays far below this; see [`Core::spins`].
 const POLLS_OF_AN_INSTANT: u64 = 100_000;
 
 /// One boot of one node. Node 0 is the harness: it has the perfect clock and is never crashed.
@@ -75,14 +73,11 @@ struct NodeState {
     clock: NodeClock,
     /// The node's tasks are not polled before this instant (a paused VM, a long page fault).
     frozen_until: Duration,
-    /// Ready tasks that wait for the thaw.
+    /// Ready tasks that wait for the pause to end.
     frozen: Vec<u64>,
 }
 
-/// Runs `f` on the simulation of this thread.
-///
-/// # Panics
-/// Outside a simulation: the runtime's static functions have no other world to act on.
+/// Runs `f` on this thread's simulation. Panics outside a simulation.
 pub fn with<R>(f: impl FnOnce(&Rc<Core>) -> R) -> R {
     try_with(f).expect("a simulation must be running on this thread")
 }
@@ -99,7 +94,7 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// A new world at virtual time zero.
+    /// Creates a simulation at virtual time zero.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let id = NEXT_SIMULATION.with(|next| next.replace(next.get() + 1));
@@ -121,10 +116,7 @@ impl Executor {
         Self { core: Rc::new(core) }
     }
 
-    /// Runs the world until `future` is done. `future` belongs to the harness and is polled whenever it is woken.
-    ///
-    /// # Panics
-    /// When nothing can ever wake `future` again.
+    /// Runs the simulation until the harness's `future` completes. Panics on deadlock.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let _entered = self.enter();
         let core = &self.core;
@@ -190,7 +182,7 @@ impl Drop for EnterGuard {
 }
 
 impl Core {
-    /// Which simulation this is; timers of another one are not this one's to cancel.
+    /// Returns the simulation's ID, so that timers of another simulation are not cancelled.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
@@ -202,7 +194,7 @@ impl Core {
         self.now.get()
     }
 
-    /// Whose task is being polled.
+    /// Returns the owner of the task being polled.
     #[must_use]
     pub fn current(&self) -> Incarnation {
         self.current.get()
@@ -220,7 +212,7 @@ impl Core {
         self.polls.get()
     }
 
-    /// How often tasks kept each other busy until virtual time was moved on by force.
+    /// Returns how often a busy loop forced virtual time forward.
     #[must_use]
     pub fn spins(&self) -> u64 {
         self.spins.get()

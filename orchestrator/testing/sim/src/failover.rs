@@ -1,10 +1,7 @@
-//! How long a lost machine is missed: the default timings of node lifecycle, in virtual time.
+//! Failover time guarantees at the default timings, checked in virtual time.
 //!
-//! A cluster with a Deployment runs without any other fault. Either machines lose power, and the time is taken until every
-//! pod they ran has a replacement that is bound to another node; or nodes are silent for a while on a network that loses
-//! messages, and then nobody may be evicted; or all is well and the leader has more to do than it can, and then nobody may even be
-//! called unreachable. How long nobody can write when the leader goes is in [`leader_stability`]; what becomes of a cluster that has lost most of
-//! its voters, in [`crate::recovery`].
+//! A cluster runs a Deployment. After power loss, its pods must be rebound in time. Short outages on a lossy network must evict nothing,
+//! and an overloaded leader must mark no node unreachable. [`leader_stability`] covers write outages, and [`crate::recovery`] quorum loss.
 
 mod leader_stability;
 
@@ -31,29 +28,28 @@ use crate::run::set_running;
 use crate::runtime::{Sleep, spawn_in};
 use crate::users::Users;
 
-/// What the default timings promise.
+/// A guarantee of the default timings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
     /// Pods of a dead machine are bound elsewhere within five seconds.
     Machine,
-    /// Within eight if the leader has died, alone or with another.
+    /// Pods are rebound within eight seconds if the leader failed, alone or with another machine.
     Leader,
-    /// Writes that a dead leader does not answer, another does: within a second, in 99 of 100 cases.
+    /// Writes resume within a second of a leader failure, at p99.
     Succession,
-    /// The same within 50 ms, if the leader hands over.
+    /// Writes resume within 50 ms of a leadership transfer, at p99.
     HandOver,
-    /// Neither disks that stall for two seconds nor the loss of 30 % of the processors depose a leader.
+    /// Neither two-second disk stalls nor 30% CPU steal cause an election.
     Tenure,
-    /// Silences of two seconds, and the loss of every fifth message, evict nobody within a minute.
+    /// Two-second outages and 20% message loss evict no pod within a minute.
     Silence,
-    /// A leader that has more to do than it can for half a minute hears everybody all the same.
+    /// A leader that is overloaded for 30 seconds still processes all heartbeats.
     Work,
-    /// When most voters are lost and one goes on, there is no second truth, whoever comes back.
+    /// A forced recovery causes no split brain, whichever machines return.
     Recovery,
 }
 
 impl Guarantee {
-    /// All of them.
     pub const ALL: [Self; 8] = [
         Self::Machine,
         Self::Leader,
@@ -65,19 +61,19 @@ impl Guarantee {
         Self::Recovery,
     ];
 
-    /// How long it may take at most, if there is something to wait for.
+    /// Returns the maximum allowed duration, if the guarantee has one.
     #[must_use]
     pub fn limit(self) -> Option<Duration> {
         match self {
             Self::Machine => Some(Duration::from_secs(5)),
             Self::Leader => Some(Duration::from_secs(8)),
-            // An election that nobody won, and another.
+            // Allows for one split vote.
             Self::Succession | Self::HandOver => Some(Duration::from_secs(3)),
             Self::Tenure | Self::Silence | Self::Work | Self::Recovery => None,
         }
     }
 
-    /// How long it may take in 99 of 100 cases, if that is less.
+    /// Returns the p99 limit, if it is lower than the maximum.
     #[must_use]
     pub fn usual_limit(self) -> Option<Duration> {
         match self {
@@ -92,7 +88,7 @@ impl Guarantee {
         }
     }
 
-    /// How long the leader's controllers work on one thing.
+    /// Returns the controller processing time per work item.
     fn work(self) -> Duration {
         match self {
             Self::Machine | Self::Leader | Self::Silence => Duration::from_millis(1),
@@ -101,17 +97,13 @@ impl Guarantee {
         }
     }
 
-    /// The command that repeats the proof with one seed.
+    /// Returns the command that reproduces one seed.
     #[must_use]
     pub fn repeat(self, seed: u64) -> String {
         format!("make loss GUARANTEE={self} SEED={seed}")
     }
 
-    /// Puts the guarantee to the proof with one seed, and says how long it took: until the last replacement was bound, a write was
-    /// answered, or a survivor went on; the length of the run where nothing is to happen.
-    ///
-    /// # Errors
-    /// What went wrong.
+    /// Checks the guarantee with one seed. Returns the recovery time, or the run length if no failover is expected.
     pub fn holds(self, seed: u64, mistakes: PlantedBugs) -> Result<Duration, Violation> {
         let nodes = [3, 3, 5, 3, 3, 5, 3, 7][usize::try_from(seed % 8).unwrap_or(0)];
         set_running(Some(self.repeat(seed)));
@@ -157,8 +149,7 @@ const LOOK: Duration = Duration::from_millis(10);
 /// How long a node is silent at a time, and how long that goes on.
 const SILENCE: Duration = Duration::from_secs(2);
 const SILENCES: Duration = Duration::from_secs(60);
-/// How often somebody writes where the leader has too much to do, and how long that goes on: three times as long as it takes to
-/// call a node unreachable that nobody can tell of.
+/// Write interval and duration of the overload, which lasts three times the node timeout.
 const WRITES: Duration = Duration::from_millis(50);
 const OVERWORK: Duration = Duration::from_secs(32);
 
@@ -215,7 +206,7 @@ async fn story(cluster: &Cluster, guarantee: Guarantee) -> Result<Duration, Viol
     }
 }
 
-/// A machine that does not lead; or the one that leads, and of five or more another one too.
+/// Chooses the machines to fail: a follower, or the leader plus one more in clusters of five or more.
 fn victims(cluster: &Cluster, guarantee: Guarantee) -> BTreeSet<u16> {
     let leader = cluster.leader();
     let mut others = cluster.numbers();
@@ -284,7 +275,7 @@ async fn endure(cluster: &Cluster) -> Result<Duration, Violation> {
     }
 }
 
-/// Writes more than the leader's controllers get done, while everybody beats.
+/// Overloads the controllers with writes while all nodes send heartbeats.
 async fn overwork(cluster: &Cluster, access: &ApiClient) -> Result<Duration, Violation> {
     let began = executor::with(|core| core.now());
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! What the default timings promise, put to the proof with many seeds.
+//! `podium-sim loss`: checks the failover guarantees over many seeds.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use podium_sim::failover::Guarantee;
 
 use crate::seeds::{Seeds, SelectedSeeds, conclude};
 
-/// Many losses.
+/// Options of `podium-sim loss`.
 #[derive(Args)]
 pub(crate) struct FailoverRuns {
     /// The seeds of each guarantee.
@@ -18,7 +18,7 @@ pub(crate) struct FailoverRuns {
     /// The guarantee: machine, leader, succession, hand-over, tenure, silence, work or recovery; all of them if this is not given.
     #[arg(long, value_parser = guarantee_of)]
     guarantee: Option<Guarantee>,
-    /// A mistake to make (needs the feature `planted-bugs`).
+    /// A bug to inject (needs the feature `planted-bugs`).
     #[arg(long, value_parser = PlantedBugs::named)]
     bug: Option<PlantedBugs>,
 }
@@ -74,7 +74,7 @@ fn prove(guarantee: Guarantee, seeds: SelectedSeeds, bug: PlantedBugs) -> Vec<St
     failures.into_iter().map(|(_, seed)| guarantee.repeat(*seed)).collect()
 }
 
-/// What so many percent of the sorted spans do not exceed.
+/// Returns a percentile of sorted durations.
 fn at(sorted: &[Duration], percent: usize) -> Duration {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or_default()

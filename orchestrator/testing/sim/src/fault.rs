@@ -1,26 +1,25 @@
-//! The kinds of fault, and the count of each that really happened.
+//! Fault kinds and their coverage counters.
 //!
-//! A fault is counted where it takes effect (a message that was delivered out of order, a write that was torn), not where
-//! it was asked for. A run of many seeds in which any kind stays at zero has not tested what it claims, and fails.
+//! A fault is counted when it takes effect, not when it is requested. A multi-seed run fails if any kind never occurred.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Everything that can go wrong.
+/// A kind of simulated fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// A node lost power between two polls.
     Crash,
     /// A node lost power inside a disk operation.
     CrashInDisk,
-    /// A node came back with what its disk kept.
+    /// A node restarted from its disk.
     Restart,
-    /// A node did not run for a while, and then went on.
+    /// A node paused and resumed.
     Freeze,
-    /// A message met a cut between two groups of nodes.
+    /// A partition dropped a message.
     Partition,
-    /// A message met a cut that lets the other direction through.
+    /// A one-way partition dropped a message.
     OneWayCut,
     /// A message was late by more than a heartbeat.
     Delay,
@@ -36,7 +35,7 @@ pub enum Fault {
     SlowDisk,
     /// A write found the disk full.
     FullDisk,
-    /// No file could be made, as too many were open.
+    /// File creation failed with EMFILE.
     TooManyFiles,
     /// A power cut kept a part of a write.
     TornWrite,
@@ -54,19 +53,19 @@ pub enum Fault {
     ClockDrift,
     /// A node came back with an empty disk.
     ReplacedDisk,
-    /// Most voters were lost, and one went on without them.
+    /// Quorum was lost, and the cluster was recovered from one voter.
     LostQuorum,
     /// A node that is to form the cluster was switched on after others.
     LateBoot,
-    /// Some had accepted the first members of a cluster, and who had proposed them was off.
+    /// The bootstrap proposer was down while only some machines had accepted.
     HalfAccepted,
     /// A machine that forms the cluster was seen by some of the others only.
     SeenBySome,
-    /// A node that follows the cluster had to ask a voter anew.
+    /// A worker had to reconnect its watch stream.
     BrokenStream,
-    /// Who watches a mirror had to begin anew.
+    /// A watcher of a worker's cache had to relist.
     ForgottenHistory,
-    /// A node came back as another version of the program.
+    /// A node restarted with another version.
     VersionChanged,
 }
 
@@ -149,7 +148,6 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Counts one.
     pub fn count(&self, fault: Fault) {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(fault).or_default() += 1;
     }

@@ -1,7 +1,7 @@
-//! Heartbeats over the simulated network: the shipped `podium_controllers::node_health` says what is told and what it means.
+//! Node heartbeats over the simulated network, using the production `podium_controllers::node_health`.
 //!
-//! Every node beats to every other, because all of them vote here. A beat that arrives waits in the node's inbox until the
-//! node gets on with it, so that one which is frozen hears everything at once when it goes on, as it would from a socket.
+//! Every node sends to every other, because all are voters here. Heartbeats queue as in a socket, so a paused node receives them all when
+//! it resumes.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ pub(crate) fn name_of(node: u16) -> String {
     format!("node-{node}")
 }
 
-/// What one life of a node hears. Clones are the same.
+/// Heartbeat state for one boot of a node. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct Heartbeats {
     state: Arc<Mutex<State>>,
@@ -40,7 +40,7 @@ struct State {
 }
 
 enum HeartbeatMessage {
-    /// With how far the sender's service table is.
+    /// A heartbeat, with the revision of the sender's service table.
     Beat(Heartbeat, u64),
     /// The answer of this node.
     Answer(u16),
@@ -51,12 +51,12 @@ impl Heartbeats {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the node sends connections to, and how far the others are with that.
+    /// Returns the node's service table and its peers' revisions.
     pub(crate) fn tables(&self) -> &ServiceTables {
         &self.tables
     }
 
-    /// Keeps beats from now on for [`Heartbeats::next`].
+    /// Starts queueing heartbeats for [`Heartbeats::next`].
     pub(crate) fn begin_to_listen(&self) {
         let mut state = self.state();
         state.listens = true;
@@ -111,7 +111,7 @@ impl Heartbeats {
         }
     }
 
-    /// Beats and hears, for as long as the life lasts.
+    /// Sends and receives heartbeats until the node crashes.
     pub(crate) async fn beat(self, cluster: Cluster, node: u16) {
         let timings = Timings::default();
         let mut hearing = PeerTracker::new(timings);
@@ -139,7 +139,7 @@ impl Heartbeats {
     }
 }
 
-/// One beat on its way, and the answer. What is on the wire belongs to nobody's life.
+/// Sends one heartbeat and its reply, which survive the sender's crash.
 fn send(cluster: &Cluster, (from, to): (u16, u16), beat: Heartbeat, programmed: u64) {
     let cluster = cluster.clone();
     drop(spawn_in(Incarnation::HARNESS, async move {

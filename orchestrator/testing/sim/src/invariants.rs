@@ -1,12 +1,7 @@
-//! What must hold of the objects of the API at every revision, whoever wrote them.
+//! Invariants of API objects, checked at every revision of the canonical history.
 //!
-//! Job: follow the established history, revision by revision, and judge each change of each object against what was
-//! before it. Rules that only concern one object and its past are in `life`, those about bindings in `binding`, about
-//! replicas in `replicas`, about the pods of other workloads in `workloads`, about addresses in `address`, about volumes in `storage`;
-//! `quota` judges whole revisions. What a transaction may do to keys is the ledger's.
-//!
-//! A controller may act on a world that is a little old. Bounds that a user can lower at any moment (replicas, surge) are
-//! therefore compared with their highest value within [`MEMORY`].
+//! Submodules cover object lifecycle, bindings, replicas, workloads, addresses, storage and quotas. Controllers may act on a stale cache,
+//! so bounds that a user can lower (replicas, surge) use their maximum within [`MEMORY`].
 
 mod address;
 mod binding;
@@ -27,7 +22,7 @@ use serde_json::Value;
 
 use crate::consistency::{KeyChange, Violation};
 
-/// How long a plan may be under way: a call's own limit, and the driver's fence behind it.
+/// Maximum age of a controller's decision: the request timeout plus the driver's fence.
 pub(crate) const MEMORY: Duration = Duration::from_secs(45);
 
 /// One change of one object.
@@ -51,7 +46,7 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// What a store goes on with that was founded anew. How it came to be is not judged.
+    /// Starts from a recovery survivor's view, without checking it.
     pub(crate) fn of_survivor(view: &View) -> Self {
         let object = |record: &Arc<Record>| {
             let value: Value = serde_json::from_slice(&record.value).ok()?;
@@ -60,10 +55,7 @@ impl Invariants {
         Self { objects: view.range("").filter_map(object).collect(), ..Self::default() }
     }
 
-    /// Takes in one revision; `at` is the virtual time.
-    ///
-    /// # Errors
-    /// The first rule that it breaks.
+    /// Applies one revision at virtual time `at`, and returns the first violated invariant.
     pub fn deliver(
         &mut self,
         revision: u64,
@@ -145,12 +137,12 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
     object.pointer("/metadata/deletionTimestamp").is_some_and(|time| !time.is_null())
 }
 
-/// Whether a pod has come to its end.
+/// Returns whether a pod is in a terminal phase.
 pub(crate) fn is_over(pod: &Value) -> bool {
     matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }
 
-/// The CPU that the containers of a pod ask for, in thousandths.
+/// Returns a pod's CPU requests in millicores.
 pub(crate) fn milli_cpu_of(pod: &Value) -> u64 {
     let containers = pod.pointer("/spec/containers").and_then(Value::as_array);
     let requests = |container| milli(text(container, "/resources/requests/cpu"));

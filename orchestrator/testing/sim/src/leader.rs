@@ -1,4 +1,4 @@
-//! What leading needs of a simulated machine; the rest is the shipped `podium_leader`.
+//! Simulated environment for the production `podium_leader`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,12 +23,11 @@ use crate::runtime::Sleep;
 use crate::users::tenants;
 use crate::voters;
 
-/// Where the API is served.
 const API_PORT: u16 = 6443;
-/// The longest that one step may take: the driver and the term bound what they do at a time.
+/// Upper bound on one step of the leader loop, whose batches are limited.
 const LONGEST_STEP: Duration = Duration::from_millis(400);
 
-/// Leads whenever the store does, for as long as the life lasts.
+/// Runs the controllers whenever this node's store leads.
 pub(crate) async fn run(cluster: Cluster, node: u16, store: SimStore, pulse: Heartbeats) {
     let seats = (cluster.load() == WorkloadKind::Voters)
         .then(|| voters::seats(&cluster, Arc::clone(&store)));

@@ -1,9 +1,7 @@
-//! The whole cluster in one process, from one seed.
+//! Deterministic whole-cluster simulator: one process, one seed, virtual time.
 //!
-//! The shipped store runs unchanged on a simulated runtime, disk and network, in virtual time, while faults of every kind
-//! that [`fault::Fault`] names happen to it. What the members say is judged by the [`consistency`] after every step; in the end
-//! all faults stop and the cluster must come to rest in the state that it promised.
-//!
+//! Production code runs on a simulated runtime, disk and network while every [`fault::Fault`] is injected. The [`consistency`] checks
+//! safety after each step. Finally all faults stop, and the cluster must converge.
 //! ```text
 //!   run ── nemesis ──► disk · network · clocks        (what goes wrong)
 //!    │                      ▲

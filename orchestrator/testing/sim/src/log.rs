@@ -1,4 +1,4 @@
-//! The cluster's own log, with virtual time and the node that speaks.
+//! Simulator logging, with the virtual time and the node on each line.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;

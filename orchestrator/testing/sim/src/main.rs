@@ -1,4 +1,4 @@
-//! `podium-sim`: one seed in detail, or a thousand in a row.
+//! `podium-sim`: command line of the deterministic cluster simulator, for one seed or many.
 
 mod batch;
 mod failover_runs;
@@ -15,7 +15,7 @@ use podium_sim::{Options, PlantedBugs, Report, USUAL_STEPS, run};
 
 use seeds::Seeds;
 
-/// A simulated cluster does little but allocate: a tenth of its time is the allocator's.
+/// The allocator takes a tenth of a simulation's time.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -33,30 +33,30 @@ struct Cli {
 enum Command {
     /// Runs many seeds and prints what happened in all of them.
     Run(BatchArgs),
-    /// Puts to the proof what the default timings promise when machines are lost.
+    /// Check the failover guarantees of the default timings.
     Loss(failover_runs::FailoverRuns),
     /// Runs one replicated volume under all faults, block by block.
     Volumes(volumes::Volumes),
 }
 
-/// What runs beside the store.
+/// The workload on top of the store.
 #[derive(Clone, Copy, ValueEnum)]
 enum WorkloadKind {
-    /// Nothing.
+    /// Only the store.
     Store,
     /// API, controllers, scheduler and agents.
     Orchestrator,
-    /// The same with StatefulSets, DaemonSets, Jobs and CronJobs.
+    /// The orchestrator with StatefulSets, DaemonSets, Jobs and CronJobs.
     Workloads,
-    /// The same with tenants that ask for too much, and an autoscaler.
+    /// The orchestrator with oversubscribed tenants and an autoscaler.
     Tenants,
-    /// The same with claims, volumes and their drivers.
+    /// The orchestrator with PVCs, volumes and drivers.
     Claims,
-    /// What makes a cluster of blank machines.
+    /// Cluster bootstrap.
     Forming,
-    /// What chooses the voters.
+    /// Voter selection.
     Voters,
-    /// What brings machines to another version.
+    /// Rolling upgrades.
     Upgrade,
 }
 
@@ -78,19 +78,19 @@ impl From<WorkloadKind> for cluster::WorkloadKind {
 /// One run.
 #[derive(Args)]
 struct SingleRunArgs {
-    /// Everything follows from this.
+    /// The seed that determines the whole run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Actions of clients and faults.
+    /// The number of client actions and faults.
     #[arg(long, default_value_t = USUAL_STEPS)]
     steps: u64,
     /// How many nodes; the seed chooses if this is not given.
     #[arg(long)]
     nodes: Option<u16>,
-    /// What runs beside the store; the seed chooses if this is not given.
+    /// The workload; chosen by the seed by default.
     #[arg(long)]
     load: Option<WorkloadKind>,
-    /// A mistake to make (needs the feature `planted-bugs`).
+    /// A bug to inject (needs the feature `planted-bugs`).
     #[arg(long)]
     bug: Option<String>,
     /// Prints what the cluster logs, for example `debug` or `podium_store=trace`.
@@ -103,19 +103,19 @@ struct SingleRunArgs {
 struct BatchArgs {
     #[command(flatten)]
     seeds: Seeds,
-    /// Steps of each.
+    /// Steps per run.
     #[arg(long, default_value_t = USUAL_STEPS)]
     steps: u64,
     /// How many nodes; each seed chooses if this is not given.
     #[arg(long)]
     nodes: Option<u16>,
-    /// What runs beside the store; the seed chooses if this is not given.
+    /// The workload; chosen by each seed by default.
     #[arg(long)]
     load: Option<WorkloadKind>,
-    /// A mistake to make (needs the feature `planted-bugs`); the first seed that finds it ends the run.
+    /// A bug to inject (needs the feature `planted-bugs`). Stops at the first seed that finds it.
     #[arg(long)]
     bug: Option<String>,
-    /// Go on after a failure.
+    /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
 }

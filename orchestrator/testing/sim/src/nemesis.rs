@@ -1,8 +1,7 @@
-//! What goes wrong: one fault at a time is drawn from the seed, does its harm for a while, and ends.
+//! Fault injector (a nemesis, as in Jepsen): starts seeded, overlapping faults of limited duration.
 //!
-//! Faults overlap. The nemesis keeps only those rules without which no store could keep its promises: bits flip on one
-//! disk at a time, not before the member whose disk it was has been filled again from the others, and never on more than
-//! one copy of what a majority holds.
+//! It stays within the store's fault model: bits flip on one disk at a time, only after the previous member has been repaired, and never on
+//! more than one copy of committed data.
 
 use std::time::Duration;
 
@@ -21,19 +20,18 @@ const LASTS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_
 /// Draws faults for one cluster.
 pub struct Nemesis {
     cluster: Cluster,
-    /// The node whose disk had a bit flipped, until it is sound again.
+    /// The node with a corrupted disk, until it is repaired.
     damaged: Option<u16>,
     last_flip: Duration,
 }
 
 impl Nemesis {
-    /// A nemesis that has done nothing yet.
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
         Self { cluster, damaged: None, last_flip: Duration::ZERO }
     }
 
-    /// Does one thing.
+    /// Injects one random fault.
     pub fn strike(&mut self) {
         let (kind, node, lasts) = executor::with(|core| {
             let numbers = self.cluster.numbers();
@@ -143,7 +141,7 @@ impl Nemesis {
         executor::with(|core| core.clock(node, |clock| clock.jump(milliseconds)));
     }
 
-    /// Flips a bit on a disk that is off and boots the node with it. See the module for when.
+    /// Flips a bit on a powered-off node's disk and boots it.
     fn flip(&mut self, node: u16, off: Duration) {
         if self.cluster.numbers().len() < 3 || !self.is_sound() {
             return;
@@ -165,7 +163,7 @@ impl Nemesis {
         });
     }
 
-    /// Whether every member runs, votes, and holds what the others hold, so that one copy may be hurt.
+    /// Returns whether all members are running, voting and caught up, so that one may be corrupted.
     fn is_sound(&mut self) -> bool {
         let statuses = self.cluster.statuses();
         let rested = executor::with(|core| core.now()) > self.last_flip + Duration::from_secs(30);
@@ -187,7 +185,7 @@ fn pick(core: &Core, count: usize) -> usize {
     usize::try_from(core.below(count as u64)).unwrap_or(0)
 }
 
-/// Does something on the harness's time.
+/// Schedules an action on the harness clock.
 fn later(after: Duration, act: impl FnOnce() + Send + 'static) {
     drop(spawn_in(Incarnation::HARNESS, async move {
         Sleep::after(after).await;

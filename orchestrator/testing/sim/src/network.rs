@@ -1,10 +1,7 @@
-//! A network that delays, reorders, duplicates and loses what nodes send each other.
+//! Simulated network that delays, reorders, duplicates and drops messages.
 //!
-//! Job: carry an exchange (a request and its reply) between two nodes. The work that a request causes runs in the life of
-//! the node that receives it; what is on the wire belongs to nobody's life, so it arrives although its sender crashed.
-//! A sender learns of a loss only by time, except that a dead node refuses at once, as a kernel without the process does.
-//!
-//! The store's `Transport` trait is implemented in `seam`.
+//! A request's handler runs as a task of the receiver. In-flight messages survive their sender's crash. Losses show only as timeouts,
+//! except that a dead node refuses immediately. `seam` implements the store's `Transport` trait.
 
 pub mod adapter;
 
@@ -19,19 +16,19 @@ use crate::executor::{self, Incarnation};
 use crate::fault::{Coverage, Fault};
 use crate::runtime::{Sleep, spawn_in};
 
-/// One way through a rack, with its spread.
+/// Range of one-way latency within a rack.
 const USUAL_DELAY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(2));
 
-/// What counts as a delay: longer than the shipped heartbeat interval would forgive on its own.
+/// Latency that counts as a delay fault: more than a heartbeat interval tolerates.
 const NOTABLE_DELAY: Duration = Duration::from_millis(300);
 
-/// How long a connection on which nothing comes back stays open.
+/// Timeout for a connection without a response.
 const LOST_AFTER: Duration = Duration::from_secs(5);
 
 /// Why an exchange has no reply. The work may or may not have been done, except for `Refused`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeliveryError {
-    /// Nobody listens there: the work was not done.
+    /// The connection was refused, so the request had no effect.
     #[error("the connection was refused")]
     Refused,
     /// The connection broke after the request was sent.
@@ -46,7 +43,7 @@ pub struct Network {
     coverage: Coverage,
 }
 
-/// What is wrong with the network now. A rate of 0 is never.
+/// The active network faults. A rate of 0 means never.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetworkFaults {
     /// One message in this many is lost.
@@ -76,7 +73,7 @@ struct Hop {
     lost: Fault,
 }
 
-/// What an exchange does where it arrives; called once for each arrival.
+/// A request handler, called once per delivery.
 pub type Work<T> = Arc<dyn Fn() -> BoxFuture<'static, T> + Send + Sync>;
 
 impl Network {
@@ -90,12 +87,12 @@ impl Network {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on `life` is what answers at its node's address.
+    /// Routes the node's address to this boot.
     pub fn plug(&self, life: Incarnation) {
         self.state().lives.insert(life.node, life);
     }
 
-    /// Sets what is wrong with the network.
+    /// Sets the active network faults.
     pub fn set_weather(&self, weather: NetworkFaults) {
         self.state().weather = weather;
     }
@@ -105,22 +102,19 @@ impl Network {
         self.state().cuts.insert((from, to));
     }
 
-    /// Repairs every cut and calms the weather.
+    /// Clears all partitions and other network faults.
     pub fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
         state.weather = NetworkFaults::default();
     }
 
-    /// Repairs every cut.
+    /// Clears all partitions.
     pub fn mend(&self) {
         self.state().cuts.clear();
     }
 
-    /// Sends a request that makes `to` do `work`, and waits for what comes of it.
-    ///
-    /// # Errors
-    /// [`DeliveryError`]: the sender cannot know whether the work was done unless it was refused.
+    /// Runs `work` on `to` and waits for the result. After [`DeliveryError`] the outcome is unknown, unless the request was refused.
     pub async fn exchange<T: Send + 'static>(
         &self,
         from: u16,
@@ -132,10 +126,7 @@ impl Network {
         self.send(from, to, work, copies).await
     }
 
-    /// As [`Network::exchange`], for protocols that do not repeat a request by themselves.
-    ///
-    /// # Errors
-    /// As there.
+    /// Like [`Network::exchange`], but never duplicates the request.
     pub async fn exchange_once<T: Send + 'static>(
         &self,
         from: u16,
@@ -190,12 +181,12 @@ impl Network {
         }
     }
 
-    /// Carries a message that nobody answers; false when it did not arrive.
+    /// Sends a one-way message and returns whether it arrived.
     pub(crate) async fn carries(&self, from: u16, to: u16) -> bool {
         self.travel(Hop { from, to, lost: Fault::LostRequest }).await
     }
 
-    /// Takes the time of one leg; false when the message did not arrive.
+    /// Waits for one direction's latency and returns whether the message arrived.
     async fn travel(&self, leg: Hop) -> bool {
         let link = (leg.from, leg.to);
         let (weather, sequence) = {

@@ -1,15 +1,7 @@
-//! Nodes without a replica that follow the cluster: the shipped `NodeWatches` of a voter and `CacheWriter` and `WatchCache` of the node, over a
-//! simulated connection.
+//! Simulated workers: a voter's production `NodeWatches` stream to the worker's `CacheWriter` and `WatchCache` (watch cache), whose
+//! contents and events are checked against the history.
 //!
-//! ```text
-//!   voter's life              the wire            worker's life
-//!   store ─ Feeds ── serve ── line ──► session ── Intake ── Mirror ── watcher
-//!                                                    │                   │
-//!                                                    └──► judge ◄────────┘
-//! ```
-//!
-//! As the node program does it, a worker asks one voter after the other, and a voter that is not heard for too long is left. A
-//! worker that loses power has an empty mirror when it comes back.
+//! As in the node daemon, a worker tries the voters in turn and leaves an unresponsive one. Its cache is empty after power loss.
 
 mod channel;
 mod checker;
@@ -38,35 +30,35 @@ use crate::workload::Clients;
 use channel::{ChannelReceiver, ChannelSender};
 use checker::Verdict;
 
-/// How long a voter may take to answer at all.
+/// Connection timeout.
 const DIAL: Duration = Duration::from_secs(5);
 
-/// How long mirrors may take to have everything when all is well.
+/// Time allowed for the caches to converge without faults.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// The mirrors of all workers that run.
+/// The watch caches of all running workers.
 pub(crate) type Followers = BTreeMap<u16, Follower>;
 
-/// What is known of one node's mirrors.
+/// Verification state for one node's watch cache.
 #[derive(Default)]
 pub(crate) struct Follower {
-    /// That of its life.
+    /// The cache of the current boot.
     mirror: Option<WatchCache>,
-    /// On a voter, while their reader runs.
+    /// A voter's watch streams, while their reader runs.
     feeds: Weak<NodeWatches>,
-    /// What they held, until the history is known as far.
+    /// Cache states that wait for the history to reach their revision.
     held: VecDeque<CachedView>,
-    /// What the history did not explain when it was known as far.
+    /// Cache states that the history has not explained yet.
     doubtful: Vec<CachedView>,
 }
 
 struct CachedView {
     view: View,
-    /// Whoever told it had applied no more than this.
+    /// Upper bound on the sending voter's applied revision.
     judged_at: u64,
 }
 
-/// Follows for as long as the life lasts.
+/// Keeps the worker's cache updated until the node crashes.
 pub(crate) async fn follow(cluster: Cluster, node: u16) {
     let events = 4 << executor::with(|core| core.below(6));
     let limits = HistoryLimits { events, ..HistoryLimits::default() };
@@ -124,7 +116,7 @@ async fn serve(cluster: Cluster, voter: u16, node: u16, mut talker: ChannelSende
     }
 }
 
-/// Those of the voter's present life, in which this is called. Their reader ends with it, or with its store.
+/// Returns the watch streams of the voter's current boot. Must be called from one of its tasks.
 fn feeds(cluster: &Cluster, voter: u16) -> Option<NodeWatches> {
     let running = cluster.followers().get(&voter).and_then(|it| it.feeds.upgrade());
     if let Some(feeds) = running {
@@ -159,7 +151,7 @@ async fn session(
     }
 }
 
-/// Notes what a mirror holds, to be judged when the history is known as far.
+/// Records a cache state, to be checked when the history reaches its revision.
 fn took(cluster: &Cluster, node: u16, mirror: &WatchCache, before: Revision) {
     let view = mirror.local();
     if view.revision() < before {
@@ -180,7 +172,7 @@ fn accuse(cluster: &Cluster, node: u16, what: &str) {
     cluster.ledger().accuse(Violation::Rule(what));
 }
 
-/// Holds what mirrors have held against the history.
+/// Checks the recorded cache states against the history.
 pub(crate) fn check(cluster: &Cluster) {
     let mut followers = cluster.followers();
     for (node, follower) in &mut *followers {
@@ -201,7 +193,7 @@ pub(crate) fn check(cluster: &Cluster) {
     }
 }
 
-/// Nobody writes any more, and workers reach members that have a quorum: every mirror comes to hold what the members hold.
+/// Checks that every cache converges once writes and faults stop.
 pub(crate) async fn settle(cluster: &Cluster) -> Result<(), Violation> {
     let even = |cluster: &Cluster| {
         let end = cluster.applied();
@@ -228,9 +220,7 @@ pub(crate) async fn settle(cluster: &Cluster) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A voter is cut off from the others, and not from the workers, which it cannot tell what happens: they leave it.
-///
-/// Only where the others have a quorum without it.
+/// Checks that workers leave a voter that is partitioned from the quorum but still reachable.
 pub(crate) async fn leave_lost_voter(cluster: &Cluster) -> Result<(), Violation> {
     let voters = voters(cluster);
     let (lost, others) = {

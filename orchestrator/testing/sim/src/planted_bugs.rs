@@ -1,13 +1,13 @@
-//! The mistakes that a run can be told to make, of every crate under test, by one list of names.
+//! Registry of injectable bugs (mutation tests) across all simulated crates.
 
 use std::fmt;
 
-/// One mistake, or none.
+/// An injected bug, or none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlantedBugs {
-    /// The store's.
+    /// Store bugs.
     pub store: podium_store::Bugs,
-    /// The pipeline's.
+    /// API pipeline bugs.
     pub api: podium_api::planted_bugs::Bugs,
     #[cfg(feature = "planted-bugs")]
     control: Option<podium_controllers::planted_bugs::Bug>,
@@ -19,7 +19,7 @@ pub struct PlantedBugs {
     pod: Option<podium_pod_lifecycle::planted_bugs::Bug>,
 }
 
-/// There is no mistake of this name.
+/// The error for an unknown bug name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct UnknownBug {
     name: String,
@@ -36,27 +36,27 @@ impl fmt::Display for UnknownBug {
 }
 
 impl PlantedBugs {
-    /// Sound code.
+    /// No injected bug.
     #[must_use]
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// The name of what this is, if it is a mistake.
+    /// Returns the bug's name, if one is set.
     #[must_use]
     #[cfg(not(feature = "planted-bugs"))]
     pub fn name(self) -> Option<String> {
         None
     }
 
-    /// The name of what this is, if it is a mistake.
+    /// Returns the bug's name, if one is set.
     #[must_use]
     #[cfg(feature = "planted-bugs")]
     pub fn name(self) -> Option<String> {
         all().into_iter().find(|(_, mistakes)| *mistakes == self).map(|(name, _)| name)
     }
 
-    /// Sets what is chosen per thread instead of per value. Also unsets it: a run without mistakes must call it.
+    /// Sets or clears the thread-local bug switches. Runs without a bug must call it too.
     pub(crate) fn plant(self) {
         #[cfg(feature = "planted-bugs")]
         {
@@ -67,33 +67,27 @@ impl PlantedBugs {
         }
     }
 
-    /// The names of all mistakes that this build can make.
+    /// Returns the names of all bugs that this build can inject.
     #[must_use]
     #[cfg(not(feature = "planted-bugs"))]
     pub fn names() -> Vec<String> {
         Vec::new()
     }
 
-    /// The mistake of this name.
-    ///
-    /// # Errors
-    /// [`UnknownBug`].
+    /// Looks up a bug by name.
     #[cfg(not(feature = "planted-bugs"))]
     pub fn named(name: &str) -> Result<Self, UnknownBug> {
         Err(UnknownBug { name: name.to_owned() })
     }
 
-    /// The names of all mistakes that this build can make.
+    /// Returns the names of all bugs that this build can inject.
     #[must_use]
     #[cfg(feature = "planted-bugs")]
     pub fn names() -> Vec<String> {
         all().into_iter().map(|(name, _)| name).collect()
     }
 
-    /// The mistake of this name.
-    ///
-    /// # Errors
-    /// [`UnknownBug`].
+    /// Looks up a bug by name.
     #[cfg(feature = "planted-bugs")]
     pub fn named(name: &str) -> Result<Self, UnknownBug> {
         let found = all().into_iter().find(|(known, _)| known == name);
@@ -114,7 +108,7 @@ fn all() -> Vec<(String, PlantedBugs)> {
         )
     });
     let control = podium_controllers::planted_bugs::Bug::ALL.iter().map(|bug| {
-        // The API refuses what this scheduler does; two mistakes are needed to bind a pod twice.
+        // The API rejects a second binding, so binding twice needs two bugs.
         let api = match bug {
             podium_controllers::planted_bugs::Bug::DoubleBind => {
                 podium_api::planted_bugs::Bugs::only(podium_api::planted_bugs::Bug::BindOverwrites)

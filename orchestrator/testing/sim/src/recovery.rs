@@ -1,10 +1,7 @@
-//! Most voters are lost, one goes on, and the lost come back, while clients write all the time wherever they can.
+//! Quorum recovery simulation: a majority fails, one voter is recovered, and the others return, under continuous writes.
 //!
-//! What must hold: a write that was sent after the survivor went on, and acknowledged by anybody, is in the survivor's store; so is
-//! everything that the survivor had when it was told to go on. What else was acknowledged before may be lost, as the command says.
-//!
-//! That is judged by unique keys and not by the [`crate::consistency`]. Where machines come and go for good ([`crate::voters`]) it happens
-//! under the eyes of the ledger.
+//! The survivor must keep its data and have every acknowledged write sent after the recovery. Other earlier writes may be lost. This run
+//! checks unique keys; [`crate::voters`] tests recovery under the [`crate::consistency`].
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +22,7 @@ use crate::runtime::{SimRuntime, Sleep, spawn_in};
 
 /// How long a client waits for an answer.
 const ANSWER: Duration = Duration::from_secs(8);
-/// How long anything may take that is waited for.
+/// Timeout for any wait.
 const PATIENCE: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(10);
 const PREFIX: &str = "/written/";
@@ -46,7 +43,7 @@ struct Writers {
     acknowledged: Arc<Mutex<Vec<AcknowledgedWrite>>>,
 }
 
-/// Loses and recovers a cluster of so many nodes with one seed; says how long nothing was written.
+/// Runs one seed and returns the write outage.
 pub(crate) fn recover(seed: u64, nodes: u16, mistakes: PlantedBugs) -> Result<Duration, Violation> {
     let executor = Executor::new(seed);
     let (cluster, result) = executor.block_on(async move {
@@ -148,7 +145,7 @@ pub(crate) async fn write(cluster: &Cluster, by: u16, key: &str) -> Option<Revis
     }
 }
 
-/// The smallest majority, and the others.
+/// Splits the nodes into a minimal majority to fail and the rest.
 fn draw_lost(cluster: &Cluster) -> (Vec<u16>, Vec<u16>) {
     let mut left = cluster.numbers();
     let majority = left.len() / 2 + 1;
@@ -160,7 +157,7 @@ fn draw_lost(cluster: &Cluster) -> (Vec<u16>, Vec<u16>) {
     (lost, left)
 }
 
-/// Who of these has the most, and the last revision that it has.
+/// Returns the most up-to-date survivor and its revision.
 pub(crate) fn latest(cluster: &Cluster, left: &[u16]) -> (u16, Revision) {
     let end = |node: &u16| cluster.store(*node).map(|store| store.last_position());
     let survivor = left.iter().copied().max_by_key(end).unwrap_or_default();
@@ -168,7 +165,7 @@ pub(crate) fn latest(cluster: &Cluster, left: &[u16]) -> (u16, Revision) {
     (survivor, had)
 }
 
-/// Has one go on without the others, whose power may go while it is told to.
+/// Forces recovery on the survivor, sometimes with a power cut during it.
 pub(crate) async fn go_on(cluster: &Cluster, survivor: u16) -> Result<(), Violation> {
     let era_of = |store: SimStore| era(store.standing().term);
     let before = cluster.store(survivor).map(era_of);
@@ -179,7 +176,7 @@ pub(crate) async fn go_on(cluster: &Cluster, survivor: u16) -> Result<(), Violat
         };
         let told = spawn_in(life, async move { store.found_anew().await });
         let soon = executor::with(|core| core.between(Duration::ZERO, LOOK * 4));
-        // Late or not, it begins anew.
+        // The node restarts whether or not the command finished.
         let done = SimRuntime::timeout(if cut { soon } else { PATIENCE }, told).await;
         if !cut && !matches!(done, Ok(Ok(Ok(())))) {
             return Err(Violation::Stuck(format!("the survivor does not go on: {done:?}")));
@@ -220,7 +217,7 @@ impl Writers {
         }
     }
 
-    /// Holds what was acknowledged against what the survivor has.
+    /// Checks the acknowledged writes against the survivor's store.
     async fn judge(
         &self,
         survivor: u16,

@@ -1,4 +1,4 @@
-//! One run: found a cluster, let clients and faults loose on it for some steps, heal it, and prove that it works again.
+//! One simulation run: bootstrap, random client actions and faults, then recovery and a liveness check.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -27,7 +27,7 @@ pub const USUAL_STEPS: u64 = 3_000;
 /// What a run of [`USUAL_STEPS`] lasts at least, in virtual time.
 pub const USUAL_TIME: Duration = Duration::from_secs(600);
 
-/// From this seed on, members encrypt. That takes other steps on the disk, which would make all lower seeds other runs.
+/// Seeds from this value on enable encryption. It changes disk operations, so enabling it for lower seeds would change their runs.
 pub const ENCRYPTED_SEEDS: u64 = 1_000_000_000;
 
 /// The mean time between two steps.
@@ -39,53 +39,50 @@ const FAULT_ONE_IN: u64 = 60;
 /// How long a healed cluster may take to agree and to take a write.
 const RECOVERY: Duration = Duration::from_secs(120);
 
-/// How long what users asked for may take to come about. The longest back-off of a container is five minutes.
+/// Convergence timeout. The longest container backoff is five minutes.
 const REST: Duration = Duration::from_secs(900);
 
-/// How often tasks may have kept each other busy for a whole instant.
+/// Allowed number of busy loops that forced virtual time forward.
 const MOST_SPINS: u64 = 3;
 
-/// What to run.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Everything follows from this.
     pub seed: u64,
-    /// Actions of clients and faults.
+    /// The number of client actions and faults.
     pub steps: u64,
-    /// How many nodes; `None` lets the seed choose 3 to 7, of machines that form a cluster 3 to 5. Where voters are chosen there are
-    /// always as many.
+    /// Node count. By default the seed chooses 3 to 7, or 3 to 5 for bootstrap runs. Voter selection runs have a fixed count.
     pub nodes: Option<u16>,
-    /// Mistakes to make.
+    /// Injected bugs.
     pub mistakes: PlantedBugs,
-    /// What runs; `None` lets the seed choose.
+    /// The workload; chosen by the seed if unset.
     pub load: Option<WorkloadKind>,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What was run.
     pub options: Options,
-    /// The hash of all that happened. The same options give the same.
+    /// Hash of the execution trace, equal for equal options.
     pub trace_hash: u64,
     /// How much virtual time passed.
     pub virtual_time: Duration,
     /// Polls of tasks.
     pub polls: u64,
-    /// Observations that were held against the history.
+    /// Number of checked observations.
     pub checks: u64,
     /// Transactions that the store committed.
     pub revisions: u64,
-    /// Terms in which somebody led.
+    /// Number of terms with a leader.
     pub terms: usize,
     /// Which faults took effect how often.
     pub coverage: Coverage,
-    /// What went wrong.
+    /// The first violation, if any.
     pub violation: Option<Violation>,
 }
 
 impl Report {
-    /// Whether the run proves less than it is taken for.
+    /// Returns whether the run covered less virtual time than expected.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.violation.is_none()
@@ -98,13 +95,13 @@ thread_local! {
     static RUNNING: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// How to repeat what this thread is running, for a panic's report.
+/// Returns the command that reproduces this thread's run, for panic reports.
 #[must_use]
 pub fn running() -> Option<String> {
     RUNNING.with(|running| running.borrow().clone())
 }
 
-/// Says how to repeat what this thread runs from now on.
+/// Sets the command that reproduces this thread's run.
 pub(crate) fn set_running(repeat: Option<String>) {
     RUNNING.with(|running| *running.borrow_mut() = repeat);
 }
@@ -195,14 +192,14 @@ fn found(options: Options) -> Cluster {
     Cluster::new(nodes, setup)
 }
 
-/// Most leaders have done a thing in less than a millisecond. Some machines are so slow, or so busy, that work piles up.
+/// Draws the controller time per work item: usually under a millisecond, sometimes enough to build a backlog.
 fn draw_work(core: &executor::Core) -> Duration {
     let most = if core.one_in(4) { 50 } else { 1 };
     core.between(Duration::ZERO, Duration::from_millis(most))
 }
 
-/// A run commits a thousand records or two: with the shipped limits there would be no snapshot and no second segment. With
-/// an orchestrator it commits four times as many and larger ones, and its limits are that much higher.
+/// Draws small log limits, because a run's 1,000 to 2,000 records would never trigger a snapshot otherwise. Orchestrator runs write four
+/// times as much and get higher limits.
 fn draw_limits(core: &executor::Core, load: WorkloadKind) -> LogLimits {
     let scale = if load.runs_pods() || load == WorkloadKind::Upgrade { 4 } else { 1 };
     LogLimits {
@@ -284,7 +281,7 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
     check(cluster)
 }
 
-/// What must hold after every step.
+/// Checks the safety invariants after a step.
 pub(crate) fn check(cluster: &Cluster) -> Result<(), Violation> {
     for node in cluster.numbers() {
         cluster.observe(node);
@@ -316,7 +313,7 @@ pub(crate) async fn mend(cluster: &Cluster) {
     }
 }
 
-/// Proves that members agree, and take writes.
+/// Checks that the members agree and accept writes.
 pub(crate) async fn prove(cluster: &Cluster) -> Result<(), Violation> {
     let everyone = cluster.numbers().len();
     let settled = |cluster: &Cluster| {
@@ -330,7 +327,7 @@ pub(crate) async fn prove(cluster: &Cluster) -> Result<(), Violation> {
     prove_progress(cluster).await
 }
 
-/// Nobody asks for anything any more, and nothing fails: what was asked for must come about, and stay.
+/// Checks that the cluster converges and stays converged without faults or user actions.
 async fn come_to_rest(cluster: &Cluster, users: &Users) -> Result<(), Violation> {
     for host in cluster.hosts().values() {
         host.calm();
@@ -342,7 +339,7 @@ async fn come_to_rest(cluster: &Cluster, users: &Users) -> Result<(), Violation>
         users.see_minutes_served().await?;
     }
     if cluster.load() == WorkloadKind::Tenants {
-        // They want more than there is: nothing else comes to rest.
+        // Tenants are oversubscribed, so only their fair shares can converge.
         users.see_fair_shares().await?;
         return users.see_autoscaler_settle(REST).await;
     }

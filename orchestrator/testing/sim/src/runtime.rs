@@ -1,9 +1,7 @@
-//! openraft's `AsyncRuntime` over the executor: how the store runs in virtual time.
+//! openraft's `AsyncRuntime` on the simulator's executor, so that the store runs in virtual time.
 //!
-//! The trait's functions are static, so they act on the simulation of this thread and on the life of the task that calls
-//! them: what a task spawns lives and dies with its node, and what it reads as time is its node's clock.
-//!
-//! The channels are ours. tokio's `watch` wakes its receivers in an order drawn from an unseeded generator.
+//! The trait's static functions use this thread's simulation and the calling node's tasks and clock. The channels are custom, because
+//! tokio's `watch` wakes receivers in an unseeded random order.
 
 mod instant;
 mod join;
@@ -106,7 +104,7 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn is_panic(_: &Self::JoinError) -> bool {
-        // A panic in simulated code ends the run: it is a finding, not something to supervise.
+        // A panic in simulated code fails the run instead of being supervised.
         false
     }
 

@@ -1,4 +1,4 @@
-//! Which seeds are run, and several of them at a time.
+//! Seed selection and parallel execution for multi-seed runs.
 
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
@@ -6,28 +6,28 @@ use std::sync::{Mutex, PoisonError};
 use clap::Args;
 use rand::RngExt as _;
 
-/// Fresh seeds begin beyond all that are run in a row, and are short enough to be read aloud.
+/// Range of random seeds: above all sequential seeds, and short enough to type.
 const FRESH: std::ops::Range<u64> = 1_000_000_000..10_000_000_000;
 
 /// The seeds of many runs.
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Seeds {
-    /// How many seeds in a row.
+    /// The number of sequential seeds.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
-    /// The first of them.
+    /// The first sequential seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// How many more, beginning at one that chance chooses and that is printed.
+    /// The number of additional seeds, from a random start that is printed.
     #[arg(long, default_value_t = 0)]
     fresh: u64,
-    /// How many at a time.
+    /// The number of parallel runs.
     #[arg(long, default_value_t = 2)]
     threads: usize,
 }
 
 impl Seeds {
-    /// Chooses the fresh ones, and says which they are.
+    /// Draws and prints the random seeds.
     pub(crate) fn drawn(self) -> SelectedSeeds {
         let fresh = rand::rng().random_range(FRESH);
         if self.fresh > 0 {
@@ -37,7 +37,7 @@ impl Seeds {
     }
 }
 
-/// Seeds of which all are known.
+/// A fully determined set of seeds.
 #[derive(Clone, Copy)]
 pub(crate) struct SelectedSeeds {
     seeds: Seeds,
@@ -50,7 +50,7 @@ impl SelectedSeeds {
         (first..first.saturating_add(seeds)).chain(self.fresh..self.fresh + fresh)
     }
 
-    /// Runs `one` for each seed, some at a time; what they came to is in no order.
+    /// Runs `one` for each seed in parallel, and returns the results in any order.
     pub(crate) fn run<T: Send>(self, one: impl Fn(u64) -> T + Sync) -> Vec<T> {
         let next = Mutex::new(self.each());
         let outcomes = Mutex::new(Vec::new());

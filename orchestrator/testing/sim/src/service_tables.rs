@@ -1,8 +1,7 @@
-//! Service tables of cardboard: the pods that a node would send new connections to, and how far the tables of the others are.
+//! Simulated service proxy tables (kube-proxy), for checking endpoint draining.
 //!
-//! A node follows EndpointSlices, and has each in its table a little later. How far it is goes with its beats
-//! ([`crate::heartbeat`]) to all others, as they all vote. When a pod that ends may be told so is decided by the shipped
-//! `podium_controllers::endpoint_draining`; the rule is that no living node has the pod in its table then.
+//! Each node applies EndpointSlices with a delay and reports its revision in heartbeats ([`crate::heartbeat`]). The production
+//! `podium_controllers::endpoint_draining` decides when a pod may be stopped, and no live node may still route to it then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,14 +21,14 @@ use crate::consistency::Violation;
 use crate::heartbeat::name_of;
 use crate::runtime::Sleep;
 
-/// How often a pod that ends looks whether it is out of all tables. Beats bring news less often.
+/// Poll interval of a draining pod; shorter than the heartbeat interval.
 const LOOK: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The uids of the pods that each slice offers, and its revision.
 type SliceEndpoints = BTreeMap<Arc<str>, (u64, Arc<BTreeSet<String>>)>;
 
-/// One life's table, and what it knows of the others. Clones are the same.
+/// One node's service table and its peers' revisions. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceTables(Arc<Mutex<State>>);
 
@@ -38,7 +37,7 @@ struct State {
     offered: SliceEndpoints,
     programmed: u64,
     tables: ProxyRevisions,
-    /// The nodes that are there, and are not taken for dead.
+    /// The nodes that are not declared dead.
     living: BTreeSet<String>,
 }
 
@@ -47,17 +46,17 @@ impl ServiceTables {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How far this node's table is.
+    /// Returns the revision of this node's table.
     pub(crate) fn programmed(&self) -> u64 {
         self.state().programmed
     }
 
-    /// A node has said how far its table is.
+    /// Records a peer's table revision.
     pub(crate) fn told(&self, node: &str, revision: u64) {
         self.state().tables.told(node, revision);
     }
 
-    /// Keeps the table as the slices say, for as long as the life lasts.
+    /// Applies EndpointSlices to the table until the node crashes.
     pub(crate) async fn follow_slices(self, node: u16, store: SimStore) {
         loop {
             let Ok((view, mut watch)) = begin(&store, resources::ENDPOINT_SLICES).await else {
@@ -88,7 +87,7 @@ impl ServiceTables {
         state.tables.told(&name_of(node), revision);
     }
 
-    /// Learns which nodes there are, for as long as the life lasts. None is ever removed.
+    /// Tracks the Nodes until this node crashes. Nodes are never deleted here.
     pub(crate) async fn follow_nodes(self, store: SimStore) {
         loop {
             let Ok((view, mut watch)) = begin(&store, resources::NODES).await else { return };
@@ -119,7 +118,7 @@ impl ServiceTables {
         }
     }
 
-    /// Returns when the pod may be told to end.
+    /// Waits until the pod is drained and may be stopped.
     pub(crate) async fn withdrawn(&self, cluster: &Cluster, store: &SimStore, pod: &Pod) {
         let (view, revision) = loop {
             let view = store.local();
@@ -135,8 +134,7 @@ impl ServiceTables {
         self.judge(cluster, &view, pod.metadata.uid.as_deref().unwrap_or_default(), revision);
     }
 
-    /// Accuses who still has the pod in its table as it was before this revision. A Service that was made since may offer it for a
-    /// moment, until the controller has looked again; and one that is deleted has promised nobody anything.
+    /// Reports any node that still routes to the pod through a slice older than `withdrawn`. Newly created and deleted Services are exempt.
     fn judge(&self, cluster: &Cluster, view: &View, pod: &str, withdrawn: u64) {
         let living = self.state().living.clone();
         for node in cluster.numbers().into_iter().filter(|node| living.contains(&name_of(*node))) {
@@ -158,7 +156,7 @@ impl ServiceTables {
     }
 }
 
-/// What the slices of this moment say of a pod.
+/// Returns the pod's endpoint state in the current slices.
 fn offer(view: &View, pod: &Pod) -> EndpointState {
     let prefix = |resource| ObjectKey::prefix(&resource, pod.metadata.namespace.as_deref());
     let mut offers = PodEndpoints::new(pod);
@@ -168,7 +166,7 @@ fn offer(view: &View, pod: &Pod) -> EndpointState {
     offers.verdict(view.range(&prefix(resources::SERVICES)).map(|service| &*service.value))
 }
 
-/// All there is of a resource, and a watch of what follows. A replica that was just opened may be behind: then this waits.
+/// Lists and watches a resource, waiting for a lagging replica to catch up.
 async fn begin(store: &SimStore, resource: GroupResource) -> Result<(View, Watch), WatchError> {
     let prefix = ObjectKey::prefix(&resource, None);
     loop {

@@ -1,15 +1,8 @@
-//! Machines that go from one version to the next, and back: the shipped `podium_controllers::cluster_upgrade`, led by `podium_leader` on the
-//! shipped store, while everything else goes wrong that the nemesis knows.
+//! Rolling upgrade simulation: the production `podium_controllers::cluster_upgrade` and `podium_leader` under all faults.
 //!
-//! ```text
-//!   story ── asks for versions, good and bad ──► ClusterUpgrade ── lead ──► Machine.spec.os ──► life (per boot) ──► slots
-//!     │                                                                                          │
-//!     └── judge ◄── the objects, as the established history has them ◄───────────────────────────┘
-//! ```
-//!
-//! What a machine does with an order is simulated: two slots, tries that are counted, thirty seconds of service until a version stays.
-//! So are its pods, which run as soon as they are bound. All machines hold the store; that some say they do not vote is for the order in
-//! which they take their turns.
+//! The scenario requests good and bad versions, and the resulting objects are checked against the upgrade invariants. Machines are modeled
+//! with two slots, a boot counter, a 30-second assessment, and pods that run once bound. All hold the store; some report as workers to test
+//! the upgrade order.
 
 pub(crate) mod boot;
 mod checker;
@@ -24,23 +17,23 @@ use slots::{Slots, UpgradeAction};
 
 pub(crate) use scenario::live;
 
-/// Those with higher numbers call themselves workers.
+/// Nodes with higher numbers report as workers.
 const VOTERS: u16 = 3;
 
-/// The disks' other half: what survives every crash of a machine. And what is wrong with which version.
+/// The machines' persistent boot slots and each version's defects.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
     slots: BTreeMap<u16, Slots>,
-    /// By version.
+    /// Defects by version.
     fates: BTreeMap<String, VersionFaults>,
 }
 
 /// On which machines a version does not work.
 #[derive(Clone, Debug, Default)]
 struct VersionFaults {
-    /// They refuse it.
+    /// Machines that reject the image.
     refuse: BTreeSet<u16>,
-    /// They boot it, and it never serves.
+    /// Machines on which the version boots but never becomes ready.
     fail: BTreeSet<u16>,
 }
 
@@ -55,7 +48,7 @@ fn votes(node: u16) -> bool {
 }
 
 impl Fleet {
-    /// The version that a machine runs, if it has served there.
+    /// Returns a machine's running version if it is marked good.
     fn blessed(&self, node: u16) -> Option<&str> {
         let slots = self.slots.get(&node).filter(|slots| slots.is_blessed())?;
         Some(&slots.running().version)
@@ -69,7 +62,7 @@ impl Fleet {
         self.slots(node).power_on();
     }
 
-    /// Whether what a machine runs has served, and whether it ever will.
+    /// Returns whether the running version is marked good, and whether it can become ready.
     fn trial(&mut self, node: u16) -> (bool, bool) {
         let slots = self.slots(node).clone();
         let fate = self.fates.get(&slots.running().version);

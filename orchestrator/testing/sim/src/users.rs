@@ -1,7 +1,7 @@
-//! People and programs that use the API: they make, scale, change and delete things at random.
+//! Simulated API users that randomly create, scale, update and delete objects.
 //!
-//! What they do is always allowed to be refused. What they rely on is judged by the rules (a counter that is increased
-//! with a resourceVersion never loses an increment) or here (a deletion with another object's uid must not succeed).
+//! Any request may be rejected. The invariants check that conditional updates lose no increment, and this module that a deletion with a
+//! wrong UID fails.
 
 mod generators;
 mod limits;
@@ -41,7 +41,7 @@ impl Users {
         Self { cluster, access }
     }
 
-    /// Makes what every cluster has before its first user comes.
+    /// Creates the initial objects.
     pub async fn prepare(&self) {
         for name in NAMESPACES.into_iter().chain([limits::NARROW]) {
             let request =
@@ -90,7 +90,7 @@ impl Users {
         self.access.call(Request::Create { resource, object }).await;
     }
 
-    /// Some object of a resource, as the established history has it.
+    /// Picks a random object of a resource from the canonical history.
     fn some(&self, resource: &GroupResource, namespace: &str) -> Option<(ObjectKey, Value)> {
         let rules = self.cluster.rules();
         let found: Vec<_> = rules
@@ -121,7 +121,7 @@ impl Users {
         self.access.call(request).await;
     }
 
-    /// Deletes by the uid of an object that never was.
+    /// Attempts a deletion with a UID that never existed.
     async fn delete_replaced(&self, namespace: &str) {
         let Some((key, object)) = self.some(&resources::CONFIG_MAPS, namespace) else { return };
         let wrong = format!("ffffffff{}", &uid_of(&object)[8..]);
@@ -137,7 +137,7 @@ impl Users {
         }
     }
 
-    /// Does what a second scheduler with an old view would: puts a pod that has a node on another.
+    /// Attempts to rebind a scheduled pod, as a stale second scheduler would.
     async fn bind_again(&self, namespace: &str) {
         let Some((key, pod)) = self.some(&resources::PODS, namespace) else { return };
         let has = pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned();

@@ -1,8 +1,7 @@
-//! Which version of the program each node runs: some restart as another, no two of them more than two versions apart.
+//! Version skew simulation: nodes restart with other versions, at most two apart.
 //!
-//! To the store, a version is what it reads and what it offers. These four are as `podium_store::FeatureLevel` has it: the second reads
-//! level 2, the fourth is the first to offer it. So a cluster may use it once no node can go back to the first, and a store that it
-//! is used in too early does not open any more.
+//! As in `podium_store::FeatureLevel`, the second of four versions reads level 2 and the fourth offers it. The level may be used only once
+//! no node can roll back to the first version, whose store would fail to open.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +12,12 @@ const SECOND: FeatureLevel = FeatureLevel::BYTE_LIMIT;
 const PROGRAMS: [(FeatureLevel, FeatureLevel); 4] =
     [(FIRST, FIRST), (SECOND, FIRST), (SECOND, FIRST), (SECOND, SECOND)];
 
-/// How far apart they may be, and how far one goes back.
+/// Maximum version skew and rollback distance.
 const APART: usize = 2;
 /// One restart in so many is as another version.
 const CHANGE_ONE_IN: u32 = 2;
 
-/// See the module.
+/// The version of each node.
 #[derive(Debug, Default)]
 pub(crate) struct Versions {
     nodes: BTreeMap<u16, usize>,
@@ -26,14 +25,14 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    /// These nodes, all of one version. Clusters of several sizes begin with several, as no run is long enough for all steps of many nodes.
+    /// Starts all nodes on one version, which depends on the cluster size because no run is long enough for every step.
     pub(crate) fn new(nodes: impl Iterator<Item = u16>) -> Self {
         let nodes: Vec<u16> = nodes.collect();
         let first = nodes.len() % (PROGRAMS.len() - 1);
         Self { nodes: nodes.into_iter().map(|node| (node, first)).collect(), restarts: 0 }
     }
 
-    /// A node restarts; says whether it does as another version. Nothing is drawn, so that a run without this is the same.
+    /// Handles a restart and returns whether the version changed. It draws no random numbers, so other runs are unaffected.
     pub(crate) fn restart(&mut self, node: u16) -> bool {
         self.restarts += 1;
         let all = || self.nodes.values().copied();
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_go_forward_and_back_and_none_is_left_behind() {
+    fn versions_advance_and_roll_back_within_skew() {
         let mut versions = Versions::new(1..=3);
         let mut seen = Vec::new();
         for restart in 0..200 {

@@ -1,4 +1,4 @@
-//! One replicated volume under all faults, block by block, with many seeds.
+//! `podium-sim volumes`: block-level simulation of a replicated volume under faults, over many seeds.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::seeds::{Seeds, conclude};
 
-/// Many volumes.
+/// Options of `podium-sim volumes`.
 #[derive(Args)]
 pub(crate) struct Volumes {
     #[command(flatten)]

@@ -1,15 +1,8 @@
-//! Machines that come and go for good, and a cluster that chooses its voters among them: the shipped `podium_controllers::voters`,
-//! carried out by `podium_leader` on the shipped store.
+//! Voter selection simulation: the production `podium_controllers::voters` and `podium_leader`, while machines are destroyed, rebooted and
+//! added.
 //!
-//! ```text
-//!   story ── losses, reboots, newcomers, an administrator's word ──► life (per boot): beats, Machine, Node
-//!     │                                                                │
-//!     └── judge ◄── the members, as their leader knows them ◄──────────┴── lead
-//! ```
-//!
-//! What a machine does that is taken into the store, or out of it, is simulated: its store is open from the start and waits, and one
-//! that is no member any more begins anew with a blank disk and another id. How long machines are waited for is a tenth of what ships.
-//! How a survivor goes on when most voters are lost is [`crate::recovery`]'s.
+//! Joining and leaving are modeled: each store is open from boot, and a removed member restarts with a blank disk and a new ID. Timeouts
+//! are a tenth of the defaults. Quorum loss uses [`crate::recovery`].
 
 pub(crate) mod boot;
 mod checker;
@@ -28,9 +21,9 @@ use crate::network::adapter::node_of;
 
 pub(crate) use scenario::live;
 
-/// The machines that there are. One that was lost for good comes back with a new disk when no other is left.
+/// Total machines. A destroyed one returns with a new disk when no spare is left.
 pub(crate) const NODES: u16 = 9;
-/// How many of them found the cluster.
+/// The number of initial members.
 const FOUNDERS: u16 = 3;
 
 const PATIENCE: VoterTimeouts = VoterTimeouts {
@@ -40,7 +33,7 @@ const PATIENCE: VoterTimeouts = VoterTimeouts {
     entering: Duration::from_secs(12),
 };
 
-/// What a leader needs to choose voters.
+/// Builds the leader's voter selection environment.
 pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> VoterManager {
     let cluster = cluster.clone();
     let id = move |name: &str| {
@@ -56,7 +49,7 @@ fn founders(cluster: &Cluster) -> Vec<Member> {
     (1..=FOUNDERS).map(member).collect()
 }
 
-/// What stands for the identity key of a machine.
+/// Returns a machine's placeholder identity key.
 fn key_of(node: u16) -> Vec<u8> {
     name_of(node).into_bytes()
 }

@@ -1,8 +1,7 @@
-//! Clients of the store: random transactions, reads, views and watches from outside, through the network.
+//! Store workload: random transactions, reads and watches over the simulated network.
 //!
-//! Every value that is put names its transaction, so the ledger sees a write that happens twice. A client that does not
-//! know what became of a transaction sends it again under its id, to another member, as the API's pipeline does; some
-//! give up instead and never know.
+//! Each value identifies its transaction, so the ledger detects duplicates. After an unknown outcome, a client retries with the same ID on
+//! another member, as the API does, or sometimes gives up.
 
 mod watcher;
 
@@ -21,10 +20,10 @@ use crate::executor::{self, Core, Incarnation};
 use crate::network::{DeliveryError, Work};
 use crate::runtime::{SimRuntime, Sleep, spawn_in};
 
-/// Few keys, so that transactions meet.
+/// Few keys, so that transactions conflict.
 const KEYS: u64 = 24;
 
-/// How long a client waits for one answer. Shorter than the store's own patience, so that some answers come too late.
+/// Client timeout. It is shorter than the store's, so that some responses arrive too late.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 /// How often a client sends one transaction before it gives up.
@@ -39,9 +38,9 @@ pub struct Clients {
 
 /// What went wrong with one call, as the client sees it.
 enum CallFailure {
-    /// No answer, or none that says whether it happened.
+    /// The outcome is unknown.
     Unknown,
-    /// It certainly did not happen.
+    /// The request certainly had no effect.
     Nothing,
 }
 
@@ -125,7 +124,7 @@ impl Clients {
 
     /// Writes through one member and reads it back there; false if either did not work.
     pub async fn prove(&self, node: u16) -> bool {
-        // It puts something, so that every watcher hears of it and of all that went before.
+        // Write a value, so that every watcher advances to this revision.
         let id =
             executor::with(|core| (u128::from(core.random()) << 64) | u128::from(core.random()));
         let value = Bytes::from(format!("#{id:032x}.last"));
@@ -191,7 +190,7 @@ impl Clients {
         }
     }
 
-    /// Asks for a state of the past.
+    /// Reads at a past revision.
     fn look_back(&self) {
         let node = self.choose(false);
         let Some(store) = self.cluster.store(node) else { return };
@@ -260,7 +259,7 @@ fn draw_transaction(core: &Core, basis: Option<&podium_store::View>) -> Transact
             }
         }
     }
-    // It always holds. What matters is that versions of the store have their own ways to write it.
+    // This precondition always holds. It exercises version-specific encodings.
     if core.one_in(4) {
         guards.push(Guard::Bytes(u64::MAX));
     }

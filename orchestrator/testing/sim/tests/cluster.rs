@@ -1,5 +1,4 @@
-//! Whole runs: that they are repeatable, and that seeds which once failed do not fail again. Seeds at large are for the optimised
-//! simulator: `make sim-all loss-all`.
+//! Tests of simulator determinism, and regression seeds. `make sim-all loss-all` runs broad seed ranges.
 
 use podium_sim::cluster::WorkloadKind;
 use podium_sim::{Options, PlantedBugs, Report, run};
@@ -18,7 +17,7 @@ fn holds(options: Options) -> Report {
 }
 
 #[test]
-fn one_seed_twice_gives_one_trace_and_another_seed_another() {
+fn trace_is_determined_by_seed() {
     for load in [
         WorkloadKind::Store,
         WorkloadKind::Orchestrator,
@@ -44,7 +43,7 @@ fn usual_run_lasts_more_than_ten_virtual_minutes() {
 }
 
 #[test]
-fn cluster_with_workers_lives_on_for_as_long_as_any() {
+fn run_with_workers_lasts_full_duration() {
     let options = options(2, podium_sim::USUAL_STEPS, WorkloadKind::Forming);
     let report = holds(Options { nodes: Some(5), ..options });
     assert!(report.virtual_time >= podium_sim::USUAL_TIME, "{:?}", report.virtual_time);
@@ -54,16 +53,15 @@ fn cluster_with_workers_lives_on_for_as_long_as_any() {
     assert!(cut_short.is_short());
 }
 
-/// A leader that lost its unsynced tail in a power cut went on leading in the same term, and gave indices of its log to
-/// other entries.
+/// Regression: a leader that lost its unsynced log tail kept its term and reused log indices.
 #[test]
-fn interrupted_leader_does_not_lead_on_in_its_term() {
+fn restarted_leader_does_not_resume_its_term() {
     for seed in [21, 22, 25, 26] {
         holds(options(seed, 600, WorkloadKind::Store));
     }
 }
 
-/// A member with a damaged snapshot no longer knew the other members and took itself for alone.
+/// Regression: a member with a corrupt snapshot lost its membership and acted as a single-node cluster.
 #[test]
 fn damaged_snapshot_is_repaired_from_the_others() {
     for seed in [29, 36, 40] {
@@ -72,14 +70,14 @@ fn damaged_snapshot_is_repaired_from_the_others() {
 }
 
 #[test]
-fn blank_machines_form_one_cluster_or_say_why_not() {
+fn bootstrap_forms_one_cluster_or_reports_why_not() {
     for seed in 1..9 {
         holds(options(seed, 0, WorkloadKind::Forming));
     }
 }
 
 #[test]
-fn members_that_encrypt_and_rotate_their_keys_under_faults_lose_nothing() {
+fn store_key_rotation_under_faults_loses_no_data() {
     for seed in (podium_sim::ENCRYPTED_SEEDS..).take(2) {
         holds(options(seed, 600, WorkloadKind::Store));
     }

@@ -1,18 +1,17 @@
-//! Every planted bug is found, each within a bounded number of seeds, and by the rule that it breaks.
-//!
-//! Needs the feature `planted-bugs`: `make planted`.
+//! Mutation tests: each injected bug must violate its expected invariant within a bounded number of seeds. Needs the feature `planted-bugs`
+//! (`make planted`).
 
 use podium_sim::cluster::WorkloadKind;
 use podium_sim::consistency::Violation;
 use podium_sim::failover::Guarantee;
 use podium_sim::{Options, PlantedBugs, run};
 
-/// Seeds that a bug may hide from.
+/// Maximum seeds to try per bug.
 const SEEDS: u64 = 40;
-/// A run of machines that only form a cluster costs a tenth of another. What they live through after that is left out.
+/// Bootstrap-only runs cost a tenth as much, so they get more seeds.
 const SEEDS_OF_FORMING: u64 = 400;
 
-/// What has to be run for a bug to show.
+/// The scenario that exposes a bug.
 enum Scenario {
     Store,
     Orchestrator,
@@ -20,17 +19,17 @@ enum Scenario {
     Claims,
     /// Without faults.
     Tenants,
-    /// Only until the cluster stands.
+    /// Bootstrap only.
     Forming,
-    /// With workers that follow the cluster.
+    /// Bootstrap, followed by a run with workers.
     Living,
-    /// Machines are lost for good, and others vote.
+    /// Voter replacement.
     Voters,
-    /// Machines go to other versions.
+    /// Rolling upgrades.
     Upgrade,
-    /// The leader has more to do than it can.
+    /// An overloaded leader.
     Overworked,
-    /// Most voters are lost, one goes on, and the others come back.
+    /// Recovery from quorum loss.
     Recovered,
 }
 
@@ -39,7 +38,7 @@ impl Scenario {
         if let Self::Forming = self { SEEDS_OF_FORMING } else { SEEDS }
     }
 
-    /// What a seed finds, and how to repeat it.
+    /// Runs a seed, and returns any violation with its reproduction command.
     fn tell(&self, seed: u64, mistakes: PlantedBugs) -> Option<(Violation, String)> {
         let usual = podium_sim::USUAL_STEPS;
         let promised = |guarantee: Guarantee| {
@@ -64,8 +63,7 @@ impl Scenario {
     }
 }
 
-/// A run with this bug must end in a violation that `fits` says is the bug's. The seed that found it last is tried first: it does
-/// again, unless what is simulated has changed.
+/// Asserts that the bug causes a violation that matches `fits`. The last known seed is tried first.
 #[track_caller]
 fn found(name: &str, story: Scenario, last: u64, fits: impl Fn(&Violation) -> bool) {
     let mistakes = PlantedBugs::named(name).unwrap_or_else(|error| panic!("{error}"));
@@ -80,7 +78,7 @@ fn found(name: &str, story: Scenario, last: u64, fits: impl Fn(&Violation) -> bo
     panic!("{name} was not found by {seeds} seeds");
 }
 
-/// A rule of the objects of the API whose report holds this.
+/// Matches an API invariant violation whose message contains `words`.
 fn rule(words: &'static str) -> impl Fn(&Violation) -> bool {
     move |violation| matches!(violation, Violation::Rule(what) if what.contains(words))
 }
@@ -104,7 +102,7 @@ fn every_planted_bug_has_a_test() {
     assert!(untested.is_empty(), "{untested:?}");
 }
 
-/// Something acknowledged is not in what somebody was told later.
+/// Matches the loss of an acknowledged write.
 fn lost(violation: &Violation) -> bool {
     matches!(
         violation,
@@ -112,7 +110,7 @@ fn lost(violation: &Violation) -> bool {
     )
 }
 
-/// Two accounts of one revision.
+/// Matches conflicting observations of one revision.
 fn contradiction(violation: &Violation) -> bool {
     matches!(violation, Violation::Contradiction { .. })
 }
@@ -120,18 +118,18 @@ fn contradiction(violation: &Violation) -> bool {
 planted! {
     acknowledge_before_sync: Store 1, lost;
     stale_read: Store 1, |violation| matches!(violation, Violation::Stale { .. });
-    // A watcher without an event tells another history than the others.
+    // A watcher that misses an event disagrees with the others.
     lost_watch_event: Store 1, |violation| {
         matches!(violation, Violation::BrokenWatch { .. } | Violation::Contradiction { .. })
     };
-    // Two transactions at one revision: a watch goes back, or two tell of it differently, whoever is heard first.
+    // A reused revision shows as a watch going backward or as conflicting observations.
     reused_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
     forgotten_transaction_id: Store 1, |violation| matches!(violation, Violation::Repeated { .. });
     skip_guard: Store 1, contradiction;
     vote_not_synced: Store 3, |violation| {
         matches!(violation, Violation::TwoLeaders { .. })
             || rule("copies of the vote")(violation)
-            || rule("the vote is gone")(violation)
+            || rule("the vote is missing")(violation)
     };
     snapshot_drops_key: Store 1, contradiction;
     follow_later_era: Recovered 1, |violation| {
@@ -165,7 +163,7 @@ planted! {
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
     release_unseen: Forming 8, rule(" had accepted ");
-    // What was said and is not on the disk is taken back, or the disk cannot be read any more.
+    // An unsynced acceptance is retracted, or leaves the disk unreadable.
     accept_unsynced: Forming 1, |violation| {
         rule(" had accepted ")(violation)
             || rule(" belonged to cluster ")(violation)
@@ -175,7 +173,7 @@ planted! {
     propose_unchosen: Forming 1, rule("never said it would form it");
     beats_wait_behind_work: Overworked 1, rule(" beats and was called unreachable");
     feed_skips_revision: Living 1, rule("the mirror of node ");
-    // If those who have the log are lost meanwhile, nobody can end what was begun.
+    // If the up-to-date members fail meanwhile, the membership change cannot complete.
     elect_who_lags: Voters 3, |violation| {
         rule(" got a vote before it had the log")(violation)
             || matches!(violation, Violation::Stuck(what) if what.contains("is half done"))
@@ -188,17 +186,17 @@ mod extended {
     use super::*;
 
     planted! {
-        // What was written behind the torn record is not found again: the members that have such a log never become whole.
+        // Entries after the torn record are lost, and members with such a log never recover.
         torn_tail_kept: Store 31, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
         update_ignores_resource_version: Orchestrator 2, |violation| {
             rule("an update was lost")(violation)
                 || rule("was marked for deletion and is no more")(violation)
                 || rule("went back")(violation)
-                // Two who overwrite each other give one generation to two specs.
+                // Lost updates can give two specs the same generation.
                 || rule("its spec changed and its generation ")(violation)
         };
         replace_who_reboots: Voters 1, rule(" lost its vote by a reboot");
-        // Who voted before it was denied does not leave.
+        // An existing voter that becomes ineligible is not demoted.
         let_anybody_vote: Voters 1, |violation| {
             rule(" got a vote and may have none")(violation)
                 || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))

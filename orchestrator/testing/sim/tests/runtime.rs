@@ -1,4 +1,4 @@
-//! The simulated runtime keeps the promises that openraft asks of one.
+//! Tests that the simulated runtime meets openraft's requirements.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn the_simulated_runtime_passes_openrafts_suite() {
     Suite::<SimRuntime>::test_all();
 }
 
-/// Two tasks that hand the baton to the seed: the order of their steps is the seed's.
+/// Returns the seed's interleaving of yielding tasks, and the trace hash.
 fn order_of(seed: u64) -> (Vec<u32>, u64) {
     let executor = Executor::new(seed);
     let order = executor.block_on(async {
@@ -37,7 +37,7 @@ fn order_of(seed: u64) -> (Vec<u32>, u64) {
 }
 
 #[test]
-fn one_seed_gives_one_order_and_another_seed_another() {
+fn task_order_is_determined_by_seed() {
     assert_eq!(order_of(7), order_of(7));
     assert_ne!(order_of(7).0, order_of(8).0);
 }
@@ -82,14 +82,14 @@ fn a_fast_clock_waits_less_virtual_time() {
 }
 
 #[test]
-fn a_frozen_node_resumes_where_it_stood() {
+fn paused_node_resumes_its_tasks() {
     let executor = Executor::new(1);
     executor.block_on(async {
         let life = podium_sim::executor::with(|core| core.boot(1, NodeClock::perfect()));
         let task = spawn_in(life, async { SimRuntime::sleep(Duration::from_secs(1)).await });
         podium_sim::executor::with(|core| core.freeze(1, Duration::from_secs(30)));
         task.await.expect("the node lives");
-        // Its first step, and so its second of sleep, begins with the thaw.
+        // The task's one-second sleep starts only after the pause.
         assert_eq!(podium_sim::executor::with(|core| core.now()), Duration::from_secs(31));
     });
 }

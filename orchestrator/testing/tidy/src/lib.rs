@@ -1,6 +1,6 @@
-//! Repository checks: crate layering, source file conventions, documentation and script linters.
+//! Repository checks: crate layering, source file conventions and documentation.
 //!
-//! The checks are the tests of this crate. The library lists files and parses Markdown, also for the tests of other crates.
+//! The checks are this crate's tests. The library lists files and parses Markdown, also for the tests of other crates.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! What a page says that a program can check: its links, what they may lead to, and its commands.
+//! Markdown parser for documentation checks: links, anchors and code.
 
 use std::path::{Path, PathBuf};
 
@@ -13,31 +13,26 @@ pub const TASKS: &str = "docs/tasks";
 /// A page in Markdown.
 #[derive(Debug, Default)]
 pub struct DocPage {
-    /// From the project's folder on.
+    /// The path, relative to the repository root.
     pub path: PathBuf,
-    /// Where its links and pictures lead, as it writes them.
+    /// Link and image targets, as written.
     pub links: Vec<String>,
-    /// Its headings, as links name them.
+    /// Heading anchors.
     pub anchors: Vec<String>,
-    /// What it has between backquotes.
+    /// Inline code spans.
     pub spans: Vec<String>,
-    /// Its blocks of code.
     pub blocks: Vec<Block>,
 }
 
 /// A block of code.
 #[derive(Debug)]
 pub struct Block {
-    /// What stands behind its fence; nothing if it has none.
+    /// The fence's info string; empty if there is none.
     pub language: String,
-    /// Its lines.
     pub text: String,
 }
 
-/// All pages of the project, in the order of their paths.
-///
-/// # Errors
-/// There is no git, or a page cannot be read.
+/// Parses all Markdown files in the repository, sorted by path.
 pub fn all() -> anyhow::Result<Vec<DocPage>> {
     let read = |path: &PathBuf| {
         let text = std::fs::read_to_string(project().join(path));
@@ -47,11 +42,11 @@ pub fn all() -> anyhow::Result<Vec<DocPage>> {
 }
 
 impl DocPage {
-    /// The page that has this text.
+    /// Parses a page.
     #[must_use]
     pub fn read(path: &Path, text: &str) -> Self {
         let mut page = Self { path: path.to_owned(), ..Self::default() };
-        // Of the heading or the block that is open.
+        // Text and language of the current heading or code block.
         let (mut words, mut language) = (String::new(), String::new());
         for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
             match event {
@@ -82,7 +77,7 @@ impl DocPage {
     }
 }
 
-/// As GitHub and GitLab make it.
+/// Converts a heading to an anchor, as GitHub and GitLab do.
 fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|it| it.is_alphanumeric() || " -_".contains(*it));
     kept.collect::<String>().to_lowercase().replace(' ', "-")

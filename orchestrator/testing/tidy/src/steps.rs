@@ -1,5 +1,4 @@
-//! A block of shell as its commands, and what the page promises of each.
-//!
+//! Parser for shell blocks in the documentation: commands and their expected output.
 //! ```text
 //! # Not run by a test: it needs a server.    as the first line: the whole block is left out, and the reader sees why
 //! kubectl get pods
@@ -8,7 +7,7 @@
 //! # fails: …forbidden…                       the same, of a command that has to fail
 //! ```
 //!
-//! A command is a line. It goes on behind a backslash, and to the end of a here-document. Who runs them: [`super::reader`].
+//! A command is one line, continued by a backslash or a here-document. `podium-e2e docs` runs the commands.
 
 use anyhow::{Context as _, ensure};
 
@@ -16,14 +15,13 @@ const NOT_RUN: &str = "# Not run by a test: ";
 const PRINTS: &str = "# prints: ";
 const FAILS: &str = "# fails: ";
 
-/// A command, and what is promised of it.
+/// A documented command and its expected result.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Step {
-    /// As the page has it.
     pub command: String,
-    /// Lines that it prints, among others.
+    /// Patterns for lines that the output must contain.
     pub prints: Vec<String>,
-    /// Whether it ends with another code than 0.
+    /// Whether the command must exit with a non-zero code.
     pub fails: bool,
 }
 
@@ -33,10 +31,7 @@ pub fn why_not_run(block: &str) -> Option<&str> {
     block.lines().next()?.strip_prefix(NOT_RUN).filter(|reason| !reason.trim().is_empty())
 }
 
-/// The commands of a block, whether it is run or not.
-///
-/// # Errors
-/// A command has no end, or something is promised of none.
+/// Parses a block's commands. Fails on an unterminated command, or an expectation without a command.
 pub fn of(block: &str) -> anyhow::Result<Vec<Step>> {
     let (mut steps, mut lines) = (Vec::<Step>::new(), block.lines());
     while let Some(line) = lines.next() {
@@ -71,10 +66,7 @@ fn whole(first: &str, lines: &mut std::str::Lines<'_>) -> anyhow::Result<String>
 }
 
 impl Step {
-    /// Whether a run of it has kept the promise.
-    ///
-    /// # Errors
-    /// It has not; says in what.
+    /// Checks an execution's status and output against the expectations.
     pub fn judge(&self, succeeded: bool, printed: &str) -> anyhow::Result<()> {
         ensure!(succeeded || self.fails, "it fails:\n{printed}");
         ensure!(!succeeded || !self.fails, "it does not fail:\n{printed}");

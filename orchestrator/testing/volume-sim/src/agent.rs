@@ -1,21 +1,21 @@
-//! A node's agent, and the pod that writes and flushes.
+//! Model of a node agent and of a pod that writes and flushes.
 
 use podium_replicated_volumes::MountRequest;
 
 use crate::raid::Task;
 use crate::simulation::{Node, Simulation, Time};
 
-/// How long the driver lets a call wait.
+/// Timeout for a volume driver call.
 const PATIENCE: Time = 20_000;
 
-/// What the agent has on record, and the pod, outlive the program `node`; its call does not.
+/// Agent state. Its records and the pod survive a daemon restart, but a pending call does not.
 #[derive(Default)]
 pub(crate) struct Agent {
     pub(crate) has_pod: bool,
     is_staged: bool,
-    /// Its pod was killed, and the volume is to be given back.
+    /// Whether the pod was killed and the volume must be released.
     is_leaving: bool,
-    /// With its deadline.
+    /// The pending driver call and its deadline.
     pub(crate) call: Option<(MountRequest, Time)>,
 }
 
@@ -66,7 +66,7 @@ impl Simulation {
         }
     }
 
-    /// A few writes, and mostly a flush, unless much is waiting.
+    /// Issues a few writes and usually a flush, unless the queue is long.
     fn tick_pod(&mut self, node: Node) {
         let machine = &self.machines[node];
         let Some(array) = machine.array.as_ref().filter(|_| machine.agent.has_pod) else { return };

@@ -1,34 +1,33 @@
-//! A copy's file, on a disk with a cache.
+//! Model of a replica's file on a disk with a volatile write cache.
 
 use crate::rng::Rng;
 
-/// How large a volume can grow. A byte of the record is a block here, and each has a dirty bit.
+/// Maximum volume size in blocks. One byte of recorded size is one block, with its own dirty bit.
 pub(crate) const BLOCKS: usize = 8;
 
 /// What each block holds: a stamp that is higher for a later write. It is even, unless that write was torn.
 pub(crate) type Blocks = [u64; BLOCKS];
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub(crate) struct File {
     pub(crate) size: u64,
-    /// What is read.
+    /// The contents that reads return.
     pub(crate) cached: Blocks,
-    /// What a power cut leaves for sure.
+    /// The contents that survive power loss.
     pub(crate) durable: Blocks,
     pub(crate) bits: u8,
-    /// One that is not can still be written by who has it open.
+    /// Whether the file is linked. An unlinked file stays writable while it is open.
     pub(crate) is_linked: bool,
 }
 
-/// What md asks of a disk.
+/// A block request from md.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Request {
     Read(usize),
     Write(usize, u64),
     Flush,
     ReadBits,
-    /// Behind a flush, and through the cache.
+    /// Writes the bitmap, with a preceding flush and FUA.
     WriteBits(u8),
 }
 
@@ -38,7 +37,7 @@ impl File {
         Self { size, cached: blocks, durable: blocks, bits: 0, is_linked: true }
     }
 
-    /// Gives what was read.
+    /// Executes a request and returns the value read.
     pub(crate) fn serve(&mut self, request: Request) -> u64 {
         match request {
             Request::Read(block) => return self.cached[block],

@@ -1,4 +1,4 @@
-//! What `podium_disks::replicated` shows and does, on the model.
+//! Model of the operations and status of `podium_disks::replicated`.
 
 use podium_replicated_volumes::planted_bugs::{self, Bug};
 use podium_replicated_volumes::{
@@ -88,7 +88,7 @@ impl Simulation {
         self.tell(delay, node, Message::Worked(outcome.map_err(str::to_owned)));
     }
 
-    /// The rest of some work, when the legs have answered `value` or are given up.
+    /// Completes an operation after the RAID members have responded with `value` or failed.
     pub(crate) fn finish_work(
         &mut self,
         node: Node,
@@ -172,7 +172,7 @@ impl Simulation {
                 self.give_up(node, id);
             }
             IoHoldOperation::Kill(_) => self.kill_pod(node),
-            // One after the other, and the own one last: the worst order.
+            // Fail the members one by one with the local one last, which is the worst order.
             IoHoldOperation::Abandon => {
                 let legs = self.array(node).into_iter().flat_map(|it| &it.legs);
                 if let Some((&id, _)) = legs.max_by_key(|(_, leg)| leg.offer.is_some()) {
@@ -208,7 +208,7 @@ impl Simulation {
         if self.file(node).is_err() {
             self.machines[node].file =
                 Some(File::new(bytes, if source.is_empty() { 0 } else { SOURCE }));
-            // An offer of a file that was lost is not one of this file.
+            // The export of a lost file does not apply to its replacement.
             self.machines[node].offer = None;
         }
         Ok(())

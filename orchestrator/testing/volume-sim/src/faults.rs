@@ -1,51 +1,51 @@
-//! What goes wrong, and the course of one seed.
+//! Fault injection and the phases of one volume simulation run.
 
 use crate::agent::Agent;
 use crate::simulation::{Event, NAMES, Node, Simulation, Time};
 
-/// How long things go wrong.
+/// Duration of the fault phase.
 const STORM: Time = 90_000;
-/// Longer than a copy that has failed often is left waiting, twice over.
+/// Recovery timeout: over twice the maximum backoff of a failing replica.
 const RECOVERY: Time = 300_000;
-/// A node that has been silent for this long is taken for dead.
+/// A node without heartbeats for this long is declared dead.
 const SILENCE: Time = 3_500;
 
-/// See the module. Each lasts for a while.
+/// A temporary fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     PowerCut,
-    /// The program is killed; kernel and pod go on.
+    /// The node daemon is killed; the kernel and the pod keep running.
     NodeKilled,
-    /// The whole machine stands still.
+    /// The whole machine pauses.
     Pause,
-    /// Nothing comes or goes.
+    /// The machine is fully disconnected.
     Cable,
-    /// It reaches the store, and no other copy.
+    /// The machine reaches the store but no other replica.
     Overlay,
-    /// It reaches the other copies, and not the store.
+    /// The machine reaches the other replicas but not the store.
     Deaf,
     BadDisk,
-    /// It is taken for dead although it is not.
+    /// A healthy machine is declared dead.
     Slander,
     NoQuorum,
 }
 
-/// A kernel that is not as `podium_disks::replicated` makes it: traps that the model must show, too.
+/// An injected defect in the kernel setup of `podium_disks::replicated`, which the model must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KernelDefect {
-    /// md goes on without a leg that fails.
+    /// md drops a failed member without holding I/O.
     NoGates,
-    /// A broken connection is made again to the same offer.
+    /// A broken connection reconnects to the same export.
     Reconnects,
-    /// A copy that joins does not bring its own dirty bits.
+    /// A rejoining replica's own dirty bits are ignored.
     OwnBitsForgotten,
-    /// A leg is shown as in sync before its disk was flushed.
+    /// A member is reported in sync before its disk is flushed.
     InSyncUnflushed,
     /// A seeded replica does not get the blocks that were written while it was seeded.
     SeedWithoutRecovery,
 }
 
-/// Until when what is wrong with a machine.
+/// The end time of each fault on a machine.
 #[derive(Default)]
 pub(crate) struct ActiveFaults {
     pub(crate) is_off: bool,
@@ -54,21 +54,21 @@ pub(crate) struct ActiveFaults {
     overlay_until: Time,
     pub(crate) deaf_until: Time,
     pub(crate) bad_disk_until: Time,
-    /// From when until when it is taken for dead.
+    /// The interval in which the machine is declared dead.
     away: (Time, Time),
 }
 
 impl Simulation {
     pub(crate) fn live(&mut self) {
         self.store.is_moody = !self.dice.one_in(4);
-        // Each seed has its own mix: a fault that is always there hides what only shows without it.
+        // Each seed uses its own subset of faults, because a constant fault can mask bugs.
         let all = [Fault::PowerCut, Fault::NodeKilled, Fault::Pause, Fault::Cable, Fault::Overlay];
         let all =
             all.into_iter().chain([Fault::Deaf, Fault::BadDisk, Fault::Slander, Fault::NoQuorum]);
         let faults: Vec<Fault> = all.filter(|_| !self.dice.one_in(3)).collect();
         let calm = self.dice.within(1_500..8_000);
         while self.now < STORM && self.report.violation.is_none() {
-            // Half of all blows fall right behind a commit, where the protocol is between two steps.
+            // Half of the faults hit right after a commit, between two protocol steps.
             let (wait, revision) = (self.dice.within(0..calm), self.store.revision());
             let aims = self.dice.one_in(2);
             self.until(wait, |world| aims && world.store.revision() > revision);
@@ -148,18 +148,18 @@ impl Simulation {
         one == other || !(is_cut(one) || is_cut(other))
     }
 
-    /// Whether it has not heard the voters for a while.
+    /// Returns whether the node has lost contact with the voters.
     pub(crate) fn is_cut_off(&self, node: Node) -> bool {
         let harms = &self.machines[node].harms;
         self.away()[node] && self.now < harms.cut_until.max(harms.deaf_until)
     }
 
-    /// Who is taken for dead.
+    /// Returns which nodes are declared dead.
     pub(crate) fn away(&self) -> [bool; NAMES.len()] {
         self.machines.each_ref().map(|it| (it.harms.away.0..it.harms.away.1).contains(&self.now))
     }
 
-    /// When the faults have ended: all is made whole, then rests, then is erased.
+    /// Checks that the volume heals, becomes idle and can be deleted after the faults end.
     fn recover(&mut self) {
         self.pass(30_000);
         let end = self.now + RECOVERY;

@@ -1,27 +1,27 @@
-//! What was promised, and whether it holds.
+//! Safety checks of the replicated volume simulation.
 
 use crate::disk::{BLOCKS, Blocks};
 use crate::raid::MemberState;
 use crate::simulation::{NAMES, Node, Simulation};
 use crate::store::summary;
 
-/// The stamp of what a volume is made from.
+/// The block stamp of a volume's source data.
 pub(crate) const SOURCE: u64 = 2;
 
-/// See the module.
+/// The durability guarantees given so far.
 #[derive(Default)]
 pub(crate) struct Invariants {
     /// How many times the volume has been opened.
     pub(crate) generation: u64,
-    /// What writers up to this generation have acknowledged was given up.
+    /// Writes up to this generation were discarded by an accepted loss.
     forgiven: u64,
-    /// Each block holds this, or something later.
+    /// The minimum stamp of each block.
     pub(crate) acknowledged: Blocks,
-    /// The snapshot that is ordered and not yet taken, and what was acknowledged then.
+    /// The pending snapshot, and the acknowledged state when it was requested.
     pub(crate) snapshot: Option<(String, Blocks)>,
 }
 
-/// The first block that is older than it was promised to be.
+/// Returns the first block that is older than its acknowledged version.
 fn lacks(blocks: &Blocks, promised: &Blocks) -> Option<usize> {
     (0..BLOCKS).find(|block| blocks[*block] < promised[*block])
 }
@@ -32,7 +32,7 @@ impl Simulation {
         self.report.violation.get_or_insert(format!("at {} ms: {what} ({record})", self.now));
     }
 
-    /// A flush has ended, which was begun when `newest` was the newest generation.
+    /// Records a completed flush that started when `newest` was the latest generation.
     pub(crate) fn acknowledge(&mut self, node: Node, newest: u64) {
         let machine = &self.machines[node];
         let Some(array) = machine.array.as_ref().filter(|_| machine.agent.has_pod) else { return };
@@ -53,7 +53,7 @@ impl Simulation {
         self.check_copies();
     }
 
-    /// The volume goes on from the stale copy of this node. What is beyond its end is nobody's data any more.
+    /// Resets the expectations to this node's stale replica after an accepted loss.
     pub(crate) fn forgive_loss(&mut self, node: Node) {
         self.count("losses accepted");
         self.promises.forgiven = self.promises.generation;
@@ -85,7 +85,7 @@ impl Simulation {
         }
     }
 
-    /// Of an array that is idle, the copies that it takes for in sync and that nobody else can have written to.
+    /// Checks that an idle array's in-sync replicas are equal, unless another primary could have written to them.
     pub(crate) fn check_equal(&mut self, node: Node) {
         let Some(array) = &self.machines[node].array else { return };
         let legs = array.legs.values().filter(|leg| leg.member == MemberState::InSync);

@@ -1,4 +1,4 @@
-//! What the leader and an administrator order: anything that the API lets through, at any time.
+//! Adversarial leader and administrator, which make any spec change that the API accepts at any time.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl Simulation {
         self.write(volume);
     }
 
-    /// Changes the order, if the API lets it.
+    /// Changes the spec if validation allows it.
     pub(crate) fn order(&mut self, change: impl FnOnce(&mut ReplicatedVolumeSpec)) {
         let old = Arc::clone(self.store.volume());
         let mut spec = old.spec.clone();
@@ -70,7 +70,7 @@ impl Simulation {
     }
 
     pub(crate) fn order_erasure(&mut self, id: CopyId) {
-        // Until a copy is in sync, the first is the only one that can get what the volume is made from.
+        // Until a replica is in sync, only the first can receive the volume's source data.
         if !self.store.volume().status.in_sync.is_empty() {
             self.order(|spec| spec.copies.iter_mut().for_each(|it| it.erase |= it.id == id));
         }
@@ -97,7 +97,7 @@ impl Simulation {
                 self.trace(node, || "loses its file".to_owned());
                 self.machines[node].file.iter_mut().for_each(|file| file.is_linked = false);
             }
-            // Its Machine is removed, and one of its name comes back with its disk.
+            // The Machine is deleted, and returns with the same name and disk.
             17 if is_off => {
                 self.order(|spec| spec.copies.retain(|it| it.id != copy.id || it.id == 1));
             }
@@ -110,7 +110,7 @@ impl Simulation {
         self.placed = node;
     }
 
-    /// Only if no copy in sync can be written to: nothing fences a writer that is alone.
+    /// Accepts data loss, but only if no in-sync replica is writable, because nothing fences a lone primary.
     fn accept_loss(&mut self, copy: CopyId) {
         let volume = Arc::clone(self.store.volume());
         let mut in_sync = volume.spec.members().filter(|it| volume.status.in_sync.contains(&it.id));
@@ -125,7 +125,7 @@ impl Simulation {
         }
     }
 
-    /// Takes out of the order what is done.
+    /// Removes completed requests from the spec.
     fn tidy(&mut self) {
         let volume = Arc::clone(self.store.volume());
         let status = &volume.status;
@@ -141,7 +141,7 @@ impl Simulation {
         });
     }
 
-    /// What the real leader does, and an administrator who accepts what is lost.
+    /// Heals the volume as the real leader would, and accepts any unavoidable loss.
     pub(crate) fn lead_to_health(&mut self) {
         self.tidy();
         let volume = Arc::clone(self.store.volume());
@@ -162,7 +162,7 @@ impl Simulation {
         }
     }
 
-    /// The copies from which the volume could go on, in sync or not.
+    /// Returns the replicas that could be promoted, in sync or not.
     fn heirs(&self) -> Vec<CopyId> {
         let volume = self.store.volume();
         let has_file = |it: &&CopyOrder| self.observe(node_of(it)).bytes.is_some();
@@ -174,7 +174,7 @@ impl Simulation {
         self.heirs().is_empty() && !self.store.volume().status.in_sync.is_empty()
     }
 
-    /// Whether all is as it was ordered.
+    /// Returns whether the status matches the spec.
     pub(crate) fn is_whole(&self) -> bool {
         let volume = self.store.volume();
         let (spec, status) = (&volume.spec, &volume.status);

@@ -1,22 +1,20 @@
-//! One replicated volume under all faults, block by block, from one seed.
+//! Deterministic block-level simulation of one replicated volume under faults.
 //!
-//! What runs is what ships: each node's [`podium_replicated_volumes::VolumeReconciler`], and the API's rule for changes of the record. Modelled are the
-//! kernel (gates, md and its dirty bits, offers), disks with a cache that a power cut loses or tears, a network that delivers late, a
-//! store that loses answers and commits late, and a leader and an agent that are more careless than the real ones: the pod is moved
-//! to any node with a copy at any time.
+//! It runs the production [`podium_replicated_volumes::VolumeReconciler`] and API validation. It models the kernel (I/O holds, md and its
+//! bitmap, exports), volatile disk caches, a delaying network, a store with lost responses and late commits, and a leader and agent that
+//! move the pod to any replica at any time.
 //!
-//! # What must hold
+//! Invariants:
 //!
-//! - No flush is acknowledged that was begun after another node had opened the volume.
-//! - Whenever the record calls a copy in sync, its disk has all that was acknowledged; and one always is.
+//! - No flush that started after another node opened the volume is acknowledged.
+//! - At least one replica is in sync, and every in-sync replica has all acknowledged writes.
 //! - No flush is acknowledged by fewer replicas than the volume's minimum.
-//! - Copies that the writer takes for in sync are equal.
-//! - A snapshot has all that was acknowledged before it was ordered.
-//! - No commit is illegal.
-//! - When the faults end, all copies come in sync, orders are carried out and the pod writes; then nothing is committed; then an
-//!   order to erase leaves nothing.
+//! - Replicas that the primary considers in sync are equal.
+//! - A snapshot has all writes acknowledged before it was requested.
+//! - Every commit passes validation.
+//! - After the faults end, the volume converges, accepts writes, stops committing, and can be fully deleted.
 //!
-//! Not modelled: more than one request under way in md, errors that pass a gate, a disk that forgets its cache when a flush fails.
+//! Not modeled: concurrent md requests, errors that bypass an I/O hold, and disks that drop their cache on a failed flush.
 
 mod agent;
 mod disk;
@@ -35,18 +33,18 @@ use std::collections::BTreeMap;
 
 use simulation::Simulation;
 
-/// What came of one seed.
+/// The result of one seed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The first thing that did not hold.
+    /// The first violated invariant.
     pub violation: Option<String>,
-    /// How often what has happened.
+    /// Event counts by name.
     pub counts: BTreeMap<&'static str, u64>,
-    /// All that was decided and all faults, if that was asked for.
+    /// All decisions and faults, if tracing is enabled.
     pub trace: Vec<String>,
 }
 
-/// Lives through one seed.
+/// Runs one seed.
 #[must_use]
 pub fn run(seed: u64, traced: bool) -> Report {
     let mut world = Simulation::new(seed, None);

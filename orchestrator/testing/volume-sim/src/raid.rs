@@ -1,6 +1,7 @@
-//! The kernel of a writer: md, with a gate before each leg, and the wire to the offers.
+//! Model of the primary's kernel: an md RAID 1 array, an I/O hold for each member, and connections to the exported replicas.
 //!
-//! md does one thing at a time here. It marks a block on all legs before it writes it, and clears the marks when all slots are in sync.
+//! The model handles one request at a time. It sets a block's dirty bit on all members before writing, and clears the bits when all are in
+//! sync.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,13 +12,12 @@ use crate::disk::{BLOCKS, Blocks, Request};
 use crate::faults::KernelDefect;
 use crate::simulation::{Event, Node, Simulation, Time};
 
-/// A socket that nobody reads gives its packets up.
+/// Time after which unread packets are dropped.
 const PACKETS_LIVE: Time = 30_000;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Array {
-    /// How many times the volume had been opened anywhere, with this one.
+    /// The number of times that the volume has been opened, including this one.
     pub(crate) generation: u64,
     pub(crate) size: u64,
     pub(crate) width: usize,
@@ -27,28 +27,28 @@ pub(crate) struct Array {
     pub(crate) legs: BTreeMap<CopyId, RaidMember>,
     pub(crate) queue: VecDeque<Task>,
     pub(crate) flight: Option<InFlightIo>,
-    /// The writes that the pod was told are done.
+    /// Writes that have completed for the pod.
     pub(crate) written: Blocks,
 }
 
 pub(crate) struct RaidMember {
     pub(crate) node: Node,
-    /// None is the writer's own file.
+    /// The remote export; `None` for the local file.
     pub(crate) offer: Option<u64>,
-    /// None if it is broken.
+    /// The connection ID; `None` if it is broken.
     pub(crate) connection: Option<u64>,
     pub(crate) heard_at: Time,
     pub(crate) is_held: bool,
     pub(crate) member: MemberState,
 }
 
-/// What a leg is to md.
+/// The state of a RAID member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemberState {
     Not,
     /// Not a member yet: the node copies blocks to it, this one next.
     Seeding(usize),
-    /// With the blocks that are still to be copied.
+    /// Out of sync, with the bitmap of blocks to copy.
     Behind(u8),
     InSync,
 }
@@ -56,16 +56,16 @@ pub(crate) enum MemberState {
 #[derive(Debug, Clone)]
 pub(crate) enum Task {
     Write(usize, u64),
-    /// With the newest generation when it was begun.
+    /// A flush, with the latest generation at its start.
     Flush(u64),
     Mark,
     Clear,
-    /// The next step that brings this leg up to date.
+    /// The next resync step for this member.
     Resync(CopyId),
     Copy(CopyId, usize, u64),
     /// The second half of a [`DiskOperation::Seed`] of the process of this id: writes the block that was read.
     Seed(u64, CopyId, usize, u64),
-    /// Work of the process of this id, which needs the legs.
+    /// An operation of this process that needs the members.
     Work(u64, DiskOperation),
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct InFlightIo {
     task: Task,
     request: Request,
     waits_for: BTreeSet<CopyId>,
-    /// What the first leg has answered.
+    /// The first member's response.
     value: Option<u64>,
 }
 
@@ -94,7 +94,7 @@ impl Array {
         self.flight.is_none() && self.queue.is_empty()
     }
 
-    /// Adds a leg to md, which copies these blocks to it.
+    /// Adds a member to the array and resynchronizes these blocks.
     pub(crate) fn recover(&mut self, id: CopyId, blocks: u8) {
         let member = MemberState::Behind(self.all_blocks() & blocks);
         self.legs.entry(id).and_modify(|leg| leg.member = member);
@@ -109,7 +109,7 @@ impl Array {
         self.legs.iter().filter(|(_, leg)| are(leg.member)).map(|(id, _)| *id).collect()
     }
 
-    /// What a task asks of which legs; nothing if it has become pointless, or waits for one that is put before it.
+    /// Returns a task's request and target members, or `None` if it is obsolete or must wait for another task.
     fn requests(&mut self, task: &Task) -> Option<(Request, BTreeSet<CopyId>)> {
         let mut in_sync = self.legs_that(|it| it == MemberState::InSync);
         let all = if in_sync.is_empty() {
@@ -172,7 +172,7 @@ impl Simulation {
         self.go_on(node);
     }
 
-    /// Ends what waits for nobody, and begins the next.
+    /// Completes finished tasks and starts the next.
     pub(crate) fn go_on(&mut self, node: Node) {
         loop {
             let number = self.number();
@@ -225,7 +225,7 @@ impl Simulation {
         }
     }
 
-    /// Sends a leg what is waited for from it, unless its gate holds that.
+    /// Sends the pending request to a member, unless its I/O is held.
     pub(crate) fn send(&mut self, writer: Node, id: CopyId) {
         let Some(Array { legs, flight: Some(flight), .. }) = &self.machines[writer].array else {
             return;
@@ -242,7 +242,7 @@ impl Simulation {
         self.after(delay, target, Event::Request(packet));
     }
 
-    /// Whether a packet gets through now. If not, it is sent again, whatever has become of its connection at the other end.
+    /// Returns whether a packet is delivered now. Otherwise it is retransmitted, even if the remote connection has changed.
     fn passes(&mut self, packet: Packet, to: Node, again: Event) -> bool {
         let passes = self.are_linked(packet.writer, packet.target);
         if !passes && self.now < packet.sent_at + PACKETS_LIVE {
@@ -306,7 +306,7 @@ impl Simulation {
         self.go_on(node);
     }
 
-    /// Gives a leg a new connection, and lets through what its gate holds.
+    /// Reconnects a member and releases its held I/O.
     pub(crate) fn lead_to(&mut self, node: Node, id: CopyId, offer: Option<u64>) {
         let (connection, now) = (Some(self.number()), self.now);
         let Some(leg) = self.array(node).and_then(|it| it.legs.get_mut(&id)) else { return };
@@ -314,7 +314,7 @@ impl Simulation {
         self.send(node, id);
     }
 
-    /// Whether a machine answers for this offer now.
+    /// Returns whether the target currently serves this export.
     pub(crate) fn answers(&self, writer: Node, target: Node, offer: Option<u64>) -> bool {
         let machine = &self.machines[target];
         self.are_linked(writer, target)
@@ -322,7 +322,7 @@ impl Simulation {
             && machine.offer == offer
     }
 
-    /// Keep-alives, a step of a resync, and clearing the marks.
+    /// Sends keep-alives, advances a resync and clears dirty bits.
     pub(crate) fn tick_array(&mut self, node: Node) {
         let Some(array) = &self.machines[node].array else { return };
         let (now, limit) = (self.now, Timings::default().silence.as_millis() as Time * 3 / 2);

@@ -1,8 +1,7 @@
-//! Chance, from a seed: SplitMix64, whose sequence no library's version can change.
+//! Seeded random number generator (SplitMix64), independent of library versions.
 
 use std::ops::Range;
 
-/// See the module.
 pub(crate) struct Rng(pub(crate) u64);
 
 impl Rng {

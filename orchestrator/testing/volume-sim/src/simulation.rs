@@ -1,4 +1,4 @@
-//! The machines, the time, and the node's loop around a keeper.
+//! State and event loop of the volume simulation: machines, virtual time and each node's reconciler.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,18 +23,18 @@ pub(crate) type Time = u64;
 /// A machine, by its place in [`NAMES`].
 pub(crate) type Node = usize;
 
-/// One more than a volume has copies, so that they can move.
+/// One more node than a volume has replicas, so that replicas can move.
 pub(crate) const NAMES: [&str; 4] = ["n0", "n1", "n2", "n3"];
 
-/// How often kernel and pod of a machine do something by themselves.
+/// Interval of a machine's background kernel and pod activity.
 const TICK: Time = 250;
 
-/// See the module.
+/// The state of one simulation.
 pub(crate) struct Simulation {
     pub(crate) now: Time,
     pub(crate) dice: Rng,
     events: BTreeMap<(Time, u64), (Node, Event)>,
-    /// The last number that was given to anything.
+    /// The last allocated ID.
     numbers: u64,
     pub(crate) machines: [Machine; NAMES.len()],
     pub(crate) store: Store,
@@ -49,7 +49,7 @@ pub(crate) struct Simulation {
 #[derive(Default)]
 pub(crate) struct Machine {
     pub(crate) boot: u64,
-    /// The program `node`, while it runs.
+    /// The node daemon, if it is running.
     pub(crate) process: Option<Process>,
     pub(crate) file: Option<File>,
     pub(crate) offer: Option<u64>,
@@ -62,7 +62,7 @@ pub(crate) struct Machine {
 pub(crate) struct Process {
     pub(crate) id: u64,
     pub(crate) keeper: Option<VolumeReconciler>,
-    /// The call that it waits for.
+    /// The pending store request.
     pub(crate) call: Option<u64>,
     pub(crate) is_working: bool,
     look_at: Time,
@@ -70,7 +70,7 @@ pub(crate) struct Process {
 
 pub(crate) enum Event {
     Tick,
-    /// For the process of this id, if it still runs.
+    /// A message for the process with this ID, if it is still running.
     Process(u64, Message),
     /// A call of a process reaches the store.
     Call {
@@ -78,17 +78,17 @@ pub(crate) enum Event {
         number: u64,
         call: StoreCall,
     },
-    /// The node's part of the state gets this.
+    /// An update reaches the node's cache.
     Hear(Record),
     Request(Packet),
-    /// With what was read; nothing if the disk has failed.
+    /// A disk response; `None` if the disk failed.
     Reply(Packet, Option<u64>),
     Mend(Fault),
 }
 
 pub(crate) enum Message {
     Look,
-    /// To the call of this number; nothing if it is given up.
+    /// The response to this store request; `None` on timeout.
     Answer(u64, Option<Option<Record>>),
     Work(DiskOperation),
     /// The second half of [`DiskOperation::Close`].
@@ -99,7 +99,7 @@ pub(crate) enum Message {
 }
 
 impl Simulation {
-    /// With a volume that has just been ordered, in so many copies or as the seed likes.
+    /// Creates a simulation with a newly requested volume. The seed chooses the replica count by default.
     pub(crate) fn new(seed: u64, copies: Option<u32>) -> Self {
         let mut world = Self {
             now: 0,
@@ -133,14 +133,14 @@ impl Simulation {
         self.events.insert(key, (node, event));
     }
 
-    /// Tells the node's process something, if that is still the same then.
+    /// Sends a delayed message to the node's current process.
     pub(crate) fn tell(&mut self, delay: Time, node: Node, message: Message) {
         if let Some(process) = &self.machines[node].process {
             self.after(delay, node, Event::Process(process.id, message));
         }
     }
 
-    /// Mostly within `usual`; in troubled times now and then far longer.
+    /// Draws a delay, usually within `usual` but sometimes far longer during faults.
     pub(crate) fn delay(&mut self, usual: Time) -> Time {
         let is_slow = self.store.is_moody && self.dice.one_in(25);
         self.dice.within(1..if is_slow { 3_000 } else { usual })
@@ -156,7 +156,7 @@ impl Simulation {
         }
     }
 
-    /// Goes on until `holds`, for so long at most, and says whether it does. Nothing goes on after a violation.
+    /// Runs until `holds`, a violation or `limit`, and returns whether the condition holds.
     pub(crate) fn until(&mut self, limit: Time, holds: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + limit;
         while self.report.violation.is_none() && !holds(self) {
@@ -197,7 +197,7 @@ impl Simulation {
         }
     }
 
-    /// Its part of the state may be older than what its predecessor knew.
+    /// Starts the node daemon, whose cache may be older than its predecessor's.
     pub(crate) fn start_process(&mut self, node: Node) {
         let id = self.number();
         self.machines[node].process = Some(Process { id, ..Process::default() });
@@ -207,7 +207,7 @@ impl Simulation {
         self.catch_up(node);
     }
 
-    /// The keeper of a process that runs; a new one if it has none.
+    /// Returns a running process's reconciler, creating it if needed.
     pub(crate) fn keeper(&mut self, node: Node) -> Option<&mut VolumeReconciler> {
         let Machine { process, boot, .. } = &mut self.machines[node];
         Some(process.as_mut()?.keeper.get_or_insert_with(|| {
@@ -246,7 +246,7 @@ impl Simulation {
         self.look(node);
     }
 
-    /// Observes, plans, and begins what is planned.
+    /// Runs one reconcile pass.
     pub(crate) fn look(&mut self, node: Node) {
         let (seen, away) = (self.observe(node), self.away());
         let is_away = |name: &str| NAMES.iter().zip(away).any(|(it, is)| is && *it == name);

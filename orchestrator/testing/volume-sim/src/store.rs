@@ -1,5 +1,4 @@
-//! The store and the API before it: commits that are guarded by a revision and may be late, answers that get lost, and nodes' parts of
-//! the state that lag.
+//! Model of the store and API: conditional commits that may be late, lost responses, and lagging node caches.
 
 use std::sync::Arc;
 
@@ -11,15 +10,14 @@ use podium_types::kinds::podium::replicated_volume::{
 
 use crate::simulation::{Event, Message, NAMES, Node, Simulation, Time};
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Store {
-    /// The volume as it has ever been; a revision is a place in this.
+    /// All versions of the volume, indexed by revision.
     history: Vec<Arc<ReplicatedVolume>>,
     pub(crate) lacks_quorum_until: Time,
-    /// Things are late and get lost without a fault that has a name.
+    /// Whether requests are randomly delayed and lost, apart from named faults.
     pub(crate) is_moody: bool,
-    /// How many commits the API would have refused, which a planted bug is let make: the other checks are to find it, too.
+    /// Number of commits that validation would reject. Injected bugs may make them, so that the other checks are tested too.
     pub(crate) illegal: u64,
 }
 
@@ -49,7 +47,7 @@ impl Simulation {
         process.call = Some(number);
         let process = process.id;
         self.tell(Timings::default().call.as_millis() as Time, node, Message::Answer(number, None));
-        // One that does not get through may wait in a socket or a log, and be made long after it was given up.
+        // A blocked request may wait in a socket or log, and commit long after its timeout.
         let delay = match self.reaches_store(node) {
             true => self.delay(15),
             false if self.store.is_moody && self.dice.one_in(3) => self.dice.within(1..12_000),

@@ -33,6 +33,6 @@ fn env(name: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn a_seed_goes_the_same_way_each_time() {
+fn volume_simulation_is_deterministic() {
     assert_eq!(run(7, true), run(7, true));
 }

@@ -1,5 +1,6 @@
-//! A web service whose load doubles and halves, and how exact and how dear measuring is. `make campaign ONLY=autoscaling` runs it, and
-//! fills in `docs/autoscaling.md`. It wants a host that does nothing else: an emulated machine takes time that it waits for as used.
+//! HorizontalPodAutoscaler suite: a web service whose load doubles and halves, and the accuracy and cost of resource metrics. `make
+//! campaign ONLY=autoscaling` runs it and updates `docs/autoscaling.md`. It needs an idle host, because an emulated machine counts stolen
+//! time as CPU usage.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -12,17 +13,17 @@ use serde_json::{Value, json};
 
 const WINDOW: Duration = Duration::from_secs(30);
 const ANSWER: Duration = Duration::from_secs(30);
-/// Between two points of the plot.
+/// Sampling interval of the plot.
 const STEP: Duration = Duration::from_secs(2);
 
-/// A request costs 50 ms of a processor, however fast that is, and what it takes to start a script.
+/// Server whose requests cost 50 ms of CPU time on any CPU, plus script startup.
 const SERVER: &str = r#"
 mkdir -p /www/cgi-bin; cd /www
 echo '#!/bin/bash
 end=$((${EPOCHREALTIME/.} + 50000)); while ((${EPOCHREALTIME/.} < end)); do :; done; echo; echo done' > cgi-bin/work
 chmod +x cgi-bin/work; exec httpd -f"#;
 
-/// Makes as many requests a second as `/rate` says.
+/// Client that reads its request rate per second from `/rate`.
 const CLIENT: &str = r"
 mkfifo /never; echo 2 > /rate
 while :; do
@@ -64,7 +65,7 @@ fn deploy(
     rig.kubectl.run(&["rollout", "status", "deployment", name, POD_LIMIT]).map(drop)
 }
 
-/// The thousandths of a processor that the pods of a Deployment use together.
+/// Returns the total CPU usage of a Deployment's pods, in millicores.
 fn used(rig: &mut Rig, name: &str) -> anyhow::Result<f64> {
     let pods =
         rig.list(&format!("/apis/metrics.k8s.io/v1beta1/pods?labelSelector=app%3D{name}"))?;
@@ -74,7 +75,7 @@ fn used(rig: &mut Rig, name: &str) -> anyhow::Result<f64> {
     Ok(pods.iter().filter_map(nanos).sum::<f64>() / 1e6)
 }
 
-/// Looks once a step for so long.
+/// Takes one sample per step for the given duration.
 fn sample<T>(
     span: Duration,
     mut look: impl FnMut() -> anyhow::Result<T>,
@@ -93,7 +94,7 @@ fn wave(rig: &mut Rig) -> anyhow::Result<String> {
     rig.kubectl.run(&["expose", "deployment", "web", "--port=80"])?;
     deploy(rig, "client", 1, CLIENT, &json!({}))?;
     let calm = sample(ANSWER, || used(rig, "web"))?;
-    // Two replicas have a little to spare, and so have four of twice the load.
+    // Leaves a little headroom with two replicas, and with four at double load.
     let target = calm.iter().rev().take(5).sum::<f64>() / 5.0 / 1.8;
     let cpu = json!({"name": "cpu", "target": {"type": "AverageValue", "averageValue": format!("{target:.0}m")}});
     let spec = json!({
@@ -123,11 +124,14 @@ fn wave(rig: &mut Rig) -> anyhow::Result<String> {
     let is_steady = before.iter().all(|(_, it)| *it == 2)
         && rising.is_sorted()
         && falling.iter().rev().is_sorted();
-    ensure!(is_steady, "it flaps:\n{plot}");
+    ensure!(is_steady, "the autoscaler flaps:\n{plot}");
     let when = |step: Option<usize>| step.map_or(Duration::MAX, |step| STEP * (step as u32 + 1));
     let (rose, fell) =
         (when(rising.iter().position(|it| *it > 2)), when(falling.iter().position(|it| *it == 2)));
-    ensure!(rose <= ANSWER && fell <= WINDOW + ANSWER, "it is late:\n{plot}");
+    ensure!(
+        rose <= ANSWER && fell <= WINDOW + ANSWER,
+        "the autoscaler reacted too slowly:\n{plot}"
+    );
     Ok(format!(
         "```text\n{plot}```\n\nReplicas rose after {rose:?}, and were two again after {fell:?}, of which {WINDOW:?} are the window."
     ))
@@ -148,7 +152,7 @@ fn plot(points: &[(u32, u64)]) -> String {
         .collect()
 }
 
-/// A loop under a limit uses just that.
+/// Measures metric accuracy with a busy loop, which uses exactly its CPU limit.
 fn exactness(rig: &mut Rig) -> anyhow::Result<String> {
     deploy(rig, "loop", 1, "while :; do :; done", &json!({"cpu": "500m"}))?;
     let ready = Instant::now();
@@ -161,7 +165,7 @@ fn exactness(rig: &mut Rig) -> anyhow::Result<String> {
     ))
 }
 
-/// Measuring cannot be switched off, so this is all that `node` does.
+/// Measures the total idle CPU usage of `node`, because metrics collection cannot be disabled.
 fn cost(rig: &mut Rig) -> anyhow::Result<String> {
     let ticks = "cut -d' ' -f14,15 /proc/$(pidof node)/stat | tr ' ' +";
     let script = format!("sleep 10; before=$({ticks}); sleep 30; echo $(($({ticks}) - ($before)))");

@@ -1,12 +1,7 @@
-//! From a blank machine to a member, as far as QEMU has metal: the campaign `metal`.
+//! Bare-metal provisioning suite on QEMU's emulated hardware: `podium-e2e bare-metal [TEST]...`.
 //!
-//! ```sh
-//! metal                 # all stories
-//! metal installs boots  # some of them
-//! ```
-//!
-//! It builds the image for metal, signed with a key of its own, from the programs beside `PODIUM`; `PODIUM_METAL` names a folder in
-//! which that is kept between runs.
+//! It builds a signed bare-metal image from the binaries next to `PODIUM`. `PODIUM_METAL` names a directory that caches the image between
+//! runs.
 
 mod disk_theft;
 mod hardware;
@@ -34,7 +29,7 @@ const STORIES: [MetalScenario; 7] = [
     ("stolen", disk_theft::the_disk_of_a_voter_with_a_tpm_opens_no_secret),
 ];
 
-/// The image for metal, and the key that has signed it.
+/// The bare-metal image and its signing key.
 struct Metal {
     folder: PathBuf,
 }
@@ -60,7 +55,7 @@ impl Metal {
         self.folder.join(name).display().to_string()
     }
 
-    /// Of machines that are started by UEFI. Who installs keeps an image in memory.
+    /// Options for UEFI machines with enough memory for the installer to hold an image.
     fn options(&self, name: &str, machines: u16) -> anyhow::Result<ClusterOptions> {
         Ok(ClusterOptions {
             image: self.folder.join("image"),
@@ -71,7 +66,7 @@ impl Metal {
         })
     }
 
-    /// A medium, with a config or without.
+    /// Builds an installation ISO, optionally with a machine config.
     fn iso(&self, rig: &Rig, config: Option<&str>) -> anyhow::Result<PathBuf> {
         let out = rig.cluster.layout().cluster().join("podium.iso").display().to_string();
         let image = self.file("image");
@@ -84,7 +79,7 @@ impl Metal {
     }
 }
 
-/// Switches a machine on, does what it needs, and says how long it took until it was Ready.
+/// Powers a machine on, performs its setup steps, and prints the time until it is Ready.
 fn to_ready(
     rig: &mut Rig,
     machine: u16,
@@ -93,7 +88,7 @@ fn to_ready(
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
     rig.cluster.machine(machine).power_on()?;
-    // The cluster may not have missed it yet.
+    // The Node may still be Ready from the previous boot.
     let ready = help(rig).and_then(|()| rig.wait_for_line(machine, &["is ready: https"]));
     let ready = ready.and_then(|_| rig.wait_ready());
     ready.with_context(|| format!("{how}\n{}", rig.cluster.consoles()))?;
@@ -105,7 +100,7 @@ fn to_ready(
 
 pub(crate) fn run(wanted: &[String]) -> anyhow::Result<()> {
     let unknown = wanted.iter().find(|it| STORIES.iter().all(|(name, _)| name != it));
-    anyhow::ensure!(unknown.is_none(), "there is no story {unknown:?}");
+    anyhow::ensure!(unknown.is_none(), "unknown test {unknown:?}");
     let metal = Metal::build()?;
     for (name, story) in STORIES {
         if wanted.is_empty() || wanted.iter().any(|it| it == name) {

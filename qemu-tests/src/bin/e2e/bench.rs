@@ -1,9 +1,7 @@
-//! The figures of docs/benchmarks.md, measured again: `make bench`.
+//! Benchmark runner (`make bench`) for the results in docs/benchmarks.md.
 //!
-//! Each part boots or starts what it needs, takes medians of five or more, and gives its tables; the page keeps its prose, and
-//! what stands between a part's two marks is replaced. Goals stand beside what they judge, so that a miss is seen here first.
-//!
-//! Elsewhere: how a cluster is made (the rig), and what the figures mean (the page).
+//! Each benchmark starts what it needs, takes medians of at least five runs, and returns Markdown tables, which replace its marked section
+//! of the page. Targets are defined next to their measurements.
 
 mod api;
 mod boot;
@@ -36,7 +34,7 @@ use podium_qemu_tests::docs;
 
 type Benchmark = fn(&mut Bench) -> anyhow::Result<String>;
 
-/// In the order of the page.
+/// The benchmarks, in page order.
 const PARTS: [(&str, Benchmark); 14] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
@@ -54,43 +52,42 @@ const PARTS: [(&str, Benchmark); 14] = [
     ("upgrade", upgrade::measure),
 ];
 
-/// Measures Podium's figures.
+/// Run the benchmarks.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The image's folder.
+    /// The OS image directory.
     #[arg(long, default_value = ".podium/image")]
     image: PathBuf,
-    /// The folder with the programs that the image holds, and this one's examples.
+    /// The directory with the release binaries and Cargo examples.
     #[arg(long)]
     programs: PathBuf,
-    /// The API's example `serve` as an earlier commit builds it, to be measured in turns with this one's.
+    /// An earlier build of the API's `serve` example, to measure alternately with the current one.
     #[arg(long)]
     earlier_api: Option<PathBuf>,
     /// The page to write the tables into.
     #[arg(long)]
     page: Option<PathBuf>,
-    /// Only these parts; all if left out.
+    /// The benchmarks to run; all by default.
     #[arg(long, value_delimiter = ',', value_parser = PARTS.map(|(name, _)| name))]
     only: Vec<String>,
 }
 
-/// What the parts share.
+/// State shared by the benchmarks.
 struct Bench {
     image: OsImage,
-    /// Its folder.
     image_folder: PathBuf,
     programs: PathBuf,
     earlier_api: Option<PathBuf>,
     cluster: Cluster,
     accelerator: Accelerator,
-    /// The rig's downloads.
+    /// The download cache.
     cache: PathBuf,
-    /// On the disk that is measured.
+    /// Working directory, on the disk under test.
     folder: PathBuf,
 }
 
 impl Bench {
-    /// Options of a cluster of its own, on blank disks.
+    /// Options for a separate cluster with blank disks.
     fn options(&self, name: &str, machines: u16) -> anyhow::Result<ClusterOptions> {
         let layout = Layout::new(Path::new(".podium"), name)?;
         let _ = std::fs::remove_dir_all(layout.cluster());

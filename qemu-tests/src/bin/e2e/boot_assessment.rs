@@ -1,9 +1,9 @@
-//! Versions that must not stay, each tried by a machine that has served with the one before: the machine is back on that and Ready two
-//! minutes after the last try, has what was written, and says why.
+//! Boot assessment suite: a machine tries a broken OS version and must roll back, be Ready within two minutes of the last attempt, keep its
+//! data and report the cause.
 //!
-//! They are made from the image under test ([`podium_image::derive`]), and put into the other slot behind all checks, while the machine
-//! is off. The two minutes are those of a real machine ([`Cluster::patient`]). `make campaign ONLY=faults` tries them all;
-//! `vm::boot_slots` shows three of them at every change.
+//! Versions are derived from the image under test ([`podium_image::derive`]) and written to the inactive slot offline, bypassing
+//! validation. The limit is scaled for emulation ([`Cluster::patient`]). `make campaign ONLY=faults` runs all cases; `vm::boot_slots` runs
+//! three in CI.
 
 mod cases;
 
@@ -23,33 +23,33 @@ use serde_json::{Value, json};
 
 use cases::{Case, ExtraFault};
 
-/// From the end of the last try.
+/// Time allowed from the end of the last boot attempt to Ready.
 const LIMIT: Duration = Duration::from_secs(120);
-/// How long a version may take to be given up: the time that it has, and the way there and back.
+/// Time allowed per boot attempt: the assessment deadline plus the reboots.
 const TRY: Duration = Duration::from_secs(120 + 60);
 /// How long PID 1 keeps the watchdog fed for a driver that does not finish loading.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(600);
-/// Most of the time a machine waits for its deadline.
+/// Number of concurrent cases. Machines mostly wait for their deadline.
 const SIDE_BY_SIDE: usize = 4;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const WRITTEN: &str = "before-the-upgrade";
 
-/// Tries versions that do not serve.
+/// Test rollback from broken OS versions.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The first of them. They begin anew behind the last.
+    /// Index of the first case; indices wrap around.
     #[arg(long, default_value_t = 0)]
     first: usize,
-    /// How many; all there are if left out.
+    /// The number of cases; all by default.
     #[arg(long)]
     cases: Option<usize>,
 }
 
-/// What became of a machine.
+/// The result of one rollback.
 struct Outcome {
-    /// Why the version does not run, in the machine's words.
+    /// The failure reason that the machine reports.
     why: String,
-    /// From the end of the last try until it was Ready.
+    /// Time from the end of the last boot attempt to Ready.
     back: Duration,
 }
 
@@ -90,20 +90,20 @@ fn try_case(number: usize, case: &Case, original: &BaseImage) -> anyhow::Result<
     Ok(())
 }
 
-/// One machine; a second one that leads it, if it is to be cut off from that.
+/// Options for one machine, plus a leader if the case partitions the machine from it.
 fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
     let mut options = ClusterOptions {
         firmware: Firmware::Uefi,
         registry: false,
         panic_store: true,
-        // A machine that is alone waits for no messages: it has no more time than a real one.
+        // A single machine waits for no peers, so it uses the default timings.
         adjust: |config| config.timings = None,
         ..blank(name)?
     };
     if case.around == ExtraFault::CableIsCut {
         (options.machines, options.expect) = (2, Some(1));
         options.adjust = |config| config.cluster.voters = Some(1);
-        // Alone it would form a cluster of its own.
+        // Prevent the second machine from bootstrapping its own cluster.
         options.adjust_one = |machine, config| {
             if machine > 0 {
                 config.cluster.expect = Some(2);
@@ -113,7 +113,7 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
     Ok(options)
 }
 
-/// Has the last machine of the cluster try a version.
+/// Makes the cluster's last machine try the version, and checks the rollback.
 fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
     let (good, bad) = (original.version, original.next());
     let mut image = case.image(original)?;
@@ -153,15 +153,15 @@ fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyho
     let log = String::from_utf8_lossy(&log.body).into_owned();
     let end = log.lines().find(|line| line.starts_with("-- how it ended: "));
     ensure!(outcome.why.contains(case.why), "{:?} is not why: {}", case.why, outcome.why);
-    ensure!(end.is_some(), "the boot before does not say how it ended:\n{log}");
+    ensure!(end.is_some(), "the previous boot's log has no shutdown reason:\n{log}");
     let limit = cluster.patient(LIMIT);
-    ensure!(outcome.back <= limit, "it was back after {:?}, later than {limit:?}", outcome.back);
+    ensure!(outcome.back <= limit, "the rollback took {:?}, more than {limit:?}", outcome.back);
     let kept = cluster.api()?.get(&format!("{CONFIG_MAPS}/{WRITTEN}"))?.json()?;
-    ensure!(kept["data"] == written["data"], "what was written is {kept}");
+    ensure!(kept["data"] == written["data"], "the stored object has changed: {kept}");
     Ok(outcome)
 }
 
-/// Waits until a machine's console shows a text, and not another one.
+/// Waits for the expected console text, and fails on the forbidden text.
 fn wait_for(
     cluster: &mut Cluster,
     machine: u16,
@@ -183,7 +183,7 @@ fn wait_for(
     }
 }
 
-/// Why the other version does not run. What never came to write anything down itself is told by how the boot before it ended.
+/// Returns why the other version failed. If it recorded nothing, uses the way the previous boot ended.
 fn reason(report: &Value) -> String {
     let words = |at| report.pointer(at).and_then(Value::as_str).unwrap_or_default();
     let (failed, ended) = (words("/slots/other/failed"), words("/ended"));

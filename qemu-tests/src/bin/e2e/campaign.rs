@@ -1,11 +1,7 @@
-//! What is too long for the gate, an hour at a time: `make campaign`.
+//! Time-boxed runner for the extended test suites (`make campaign`).
 //!
-//! A campaign is a row of [`CAMPAIGNS`]: a program that puts a number of cases to the proof, counted from one that nobody has
-//! tried yet. Most rounds last a few minutes; after each, how far it got is written down ([`progress`]), so that the next hour
-//! goes on from there, and a round that was interrupted is run again. Different campaigns may run side by
-//! side.
-//!
-//! Elsewhere: what the cases are (the simulator, the scenarios), and what to make of a finding (`docs/campaigns.md`).
+//! Each entry of [`CAMPAIGNS`] runs numbered cases in rounds of a few minutes, starting at the first untested case. [`progress`] is saved
+//! after each round, so the next run resumes there and repeats an interrupted round. Different campaigns may run concurrently.
 
 mod program;
 mod progress;
@@ -23,14 +19,14 @@ use podium_qemu_tests::scenario::project;
 use program::{BuildArtifacts, Program, Variable};
 use progress::{Finding, Progress};
 
-/// Cases of one kind.
+/// An extended test suite with numbered cases.
 struct Suite {
     name: &'static str,
-    /// What one case is, for the page.
+    /// Description of one case, for the report.
     case: &'static str,
-    /// How many cases are one round: a few minutes of them.
+    /// Cases per round; a few minutes' worth.
     round: u64,
-    /// Of an hour, in comparison with the others. Without any, it runs only when it is named.
+    /// Relative share of the run time. With 0, the campaign runs only when selected by name.
     share: u32,
     program: Program,
 }
@@ -276,10 +272,10 @@ const CAMPAIGNS: [Suite; 34] = [
     },
 ];
 
-/// Goes on with the campaigns for an hour.
+/// Resume the extended test suites.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// For how long; a round that has begun is finished, so 0 is one round.
+    /// Run time in minutes. A started round always finishes, so 0 runs one round.
     #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// Only these campaigns; the name of a subcommand selects its campaign too.
@@ -287,7 +283,7 @@ pub(crate) struct Arguments {
     only: Vec<String>,
     #[command(flatten)]
     built: BuildArtifacts,
-    /// Where it is written how far the campaigns are.
+    /// The progress file.
     #[arg(long, default_value = ".podium/campaigns.json")]
     progress: PathBuf,
     /// Where to write the table of results.
@@ -335,7 +331,7 @@ fn is_named(names: &[String], campaign: usize) -> bool {
         .any(|name| name == campaign.name || campaign.program.subcommand() == Some(name.as_str()))
 }
 
-/// One round; what it found, if it found something.
+/// Runs one round and returns its failure, if any.
 fn run_round(
     arguments: &Arguments,
     campaign: &Suite,

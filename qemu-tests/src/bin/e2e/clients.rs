@@ -1,6 +1,6 @@
-//! Every client that people have, with every command of its first hour, as the table of `docs/clients.md`.
+//! Client compatibility suite, which generates the table in `docs/clients.md`.
 //!
-//! `make campaign ONLY=clients` boots the shipped image for it. With `--kubeconfig` it is any other cluster, as the one without machines:
+//! `make campaign ONLY=clients` runs it against the shipped image. `--kubeconfig` selects another cluster, such as the hollow nodes of
 //! `cargo run -p podium-scale --example hollow`.
 
 use std::path::{Path, PathBuf};
@@ -15,13 +15,13 @@ use podium_qemu_tests::docs;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, frozen, http_get, project};
 use podium_qemu_tests::tools::Tool;
 
-/// The second numbers of kubectl's versions.
+/// The kubectl minor versions under test.
 const VERSIONS: [u32; 4] = [31, 33, 35, 37];
 
-/// A command, and what tells that it does what it should, and after how long.
+/// A long-running command and the function that checks and times it.
 type LongRunningCommand = (&'static str, fn(&Client) -> anyhow::Result<Duration>);
 
-/// What goes on until it is ended.
+/// Commands that run until they are killed.
 const LISTENING: [LongRunningCommand; 2] = [
     ("port-forward deployment/web :8080", |client| {
         let (started, namespace) = (Instant::now(), format!("{}-ports", client.namespace));
@@ -46,21 +46,21 @@ const LISTENING: [LongRunningCommand; 2] = [
     }),
 ];
 
-/// See the module.
+/// Test client compatibility.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Of the cluster; without it one is booted.
+    /// Kubeconfig of the cluster to test; by default a local cluster is booted.
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
-    /// The name of one of its nodes.
+    /// The name of a node in that cluster.
     #[arg(long, default_value = "node-00000")]
     node: String,
-    /// The page that gets the table; without it, it is only printed.
+    /// The Markdown page to update; by default the table is printed.
     #[arg(long)]
     page: Option<PathBuf>,
 }
 
-/// Where the cluster is, and what is kept for the next time.
+/// The cluster under test and the download cache.
 struct TestEnv<'a> {
     kubeconfig: &'a Path,
     cache: &'a Path,
@@ -119,7 +119,7 @@ fn all(place: &TestEnv<'_>) -> anyhow::Result<Vec<Table>> {
     for language in Language::ALL {
         room(language.name())?;
         let ran = language.run(place.cache, place.kubeconfig);
-        // One whose library cannot be had has failed in all it was to do.
+        // If a client library cannot be installed, all its steps fail.
         let why = |error: anyhow::Error| STEPS.map(|_| Err(anyhow!("{error:#}"))).into();
         cells.push(ran.unwrap_or_else(why).into_iter());
     }

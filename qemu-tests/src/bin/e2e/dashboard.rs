@@ -1,7 +1,7 @@
-//! The web page in Debian's Chromium, before three machines. `make campaign ONLY=page MINUTES=0` runs it; it makes the pictures of
-//! `docs/page.md` and fills in its figures.
+//! Dashboard test in Debian's Chromium against three machines. `make campaign ONLY=page MINUTES=0` runs it and updates the screenshots and
+//! measurements in `docs/page.md`.
 //!
-//! `visit.mjs` is who sits before the browser. For what has to happen to the cluster it prints a wish, and reads a line in answer.
+//! `visit.mjs` drives the browser. To change the cluster, it prints a request and reads a one-line reply.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use podium_qemu_tests::docs;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, frozen, podium, project};
 use serde_json::Value;
 
-/// Brings no browser of its own, and runs on Debian's Node.js.
+/// A Puppeteer package without a bundled browser that runs on Debian's Node.js.
 const PUPPETEER: &str = "puppeteer-core@24.43.1";
 
-/// What the script leaves in `docs/`.
+/// Markdown for the screenshot that the script writes to `docs/`.
 const PICTURE: &str = "![The overview, with a dead machine and a wrong image](page-trouble.png)";
 const PICTURES: &str = r#"![The overview at rest](page-overview.png)
 
@@ -27,7 +27,7 @@ const PICTURES: &str = r#"![The overview at rest](page-overview.png)
 
 <img src="page-phone.png" alt="The overview on a phone" width="300">"#;
 
-/// Of `node` over half a minute: hundredths of a second of a processor; then the KiB of its memory that are not the program's file.
+/// Script that prints the CPU ticks (10 ms) of `node` over 30 s, then its non-file memory in KiB.
 const COST: &str = r#"
 ticks() { for p in $(pidof node); do cat /proc/$p/stat; done | awk '{sum += $14 + $15} END {print sum}'; }
 before=$(ticks); sleep 30; used=$(($(ticks) - before))
@@ -49,7 +49,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     parts.iter().try_for_each(|(mark, text)| docs::fill(&docs, mark, &format!("\n{text}\n\n")))
 }
 
-/// The script, beside its library: a module finds others only from where it is.
+/// Copies the script next to its library, because Node.js resolves imports relative to the module.
 fn script(cache: &Path) -> anyhow::Result<PathBuf> {
     let folder = cache.join(PUPPETEER);
     if !folder.exists() {
@@ -66,7 +66,7 @@ fn script(cache: &Path) -> anyhow::Result<PathBuf> {
     Ok(script)
 }
 
-/// Runs the script and grants its wishes. Gives what it has measured.
+/// Runs the script, serves its requests, and returns its measurements.
 fn visit(rig: &mut Rig, script: &Path) -> anyhow::Result<String> {
     let mut node = Command::new("node");
     node.arg(script).arg(rig.cluster.api_address(0).to_string()).arg(project().join("docs"));
@@ -105,7 +105,7 @@ fn grant(rig: &mut Rig, wish: &str) -> anyhow::Result<String> {
         "a rollout" => in_shop(&["set", "env", "deployment/web", "RELEASE=2"]),
         "a wrong image" => in_shop(&["create", "deployment", "search", "--image=busybx"]),
         "n3 dead" => rig.cluster.machine(2).cut_power().map(|()| String::new()),
-        _ => bail!("nobody can do that"),
+        _ => bail!("unknown request from the browser script"),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Fifteen faults, one after the other, in one cluster of three machines: what the API's troubles, which the page shows, and `podium why`
-//! say of each, how soon, and that they stop saying it.
+//! Diagnostics suite: injects fifteen faults in turn into a three-machine cluster, and checks that Trouble objects and `podium why` report
+//! each one promptly and clear afterwards.
 //!
-//! `make campaign ONLY=troubles` runs it, and fills in `docs/why.md`. A case that fails does not stop the others.
+//! `make campaign ONLY=troubles` runs it and updates `docs/why.md`. A failing case does not stop the others.
 
 mod cases;
 mod environment;
@@ -18,25 +18,25 @@ use cases::{CASES, Case, FaultAction};
 use environment::Fixture;
 
 const TROUBLES: &str = "/apis/podium.dev/v1/troubles";
-/// What is promised with real timings. Later is told and is no failure, as the host may be busy…
+/// Target detection time at default timings. Exceeding it is reported but not a failure, because the host may be busy.
 const PROMISED: Duration = Duration::from_secs(10);
-/// …and this is one.
+/// Detection time above which a case fails.
 const SAID: Duration = Duration::from_secs(90);
-/// A machine asks for the time, and a controller tries again, within a minute.
+/// Time allowed for a diagnosis to clear. NTP polls and controller retries happen within a minute.
 const GONE: Duration = Duration::from_secs(150);
 const PAUSE: Duration = Duration::from_millis(400);
 
-/// Puts faults into a cluster, and hears what it says of them.
+/// Inject faults into a cluster and check its diagnoses.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only these, by name or by number from 1; the page is then left as it is.
+    /// Cases to run, by name or number from 1. With a selection, the documentation is not updated.
     cases: Vec<String>,
-    /// `timings.factor` 1, also under emulation.
+    /// Use `timings.factor` 1 even under emulation.
     #[arg(long)]
     real_timings: bool,
 }
 
-/// What was said of a fault, and how long after it was put in.
+/// The diagnosis of a fault and its detection time.
 struct Diagnosis {
     trouble: Value,
     after: Duration,
@@ -92,10 +92,10 @@ fn choose(words: &[String]) -> anyhow::Result<Vec<&'static Case>> {
     if words.is_empty() { Ok(all.iter().collect()) } else { words.iter().map(find).collect() }
 }
 
-/// Puts the fault in. The list has to name it, and the command has to say the same of the object that has it.
+/// Injects the fault, and checks that the Trouble list and `podium why` report the same diagnosis.
 fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
     stage.cast()?;
-    (case.inject)(stage).context("put it in")?;
+    (case.inject)(stage).context("inject the fault")?;
     let began = Instant::now();
     until(stage, SAID, case.meanwhile, |stage| {
         let all = troubles(stage)?;
@@ -108,11 +108,15 @@ fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
     let about = stage.fill(case.about);
     let trouble = until(stage, SAID, case.meanwhile, |stage| {
         let trouble = stage.ask("GET", &path_of(&about), &Value::Null)?;
-        ensure!(trouble["reason"] == case.reason, "of {about} it says:{}", lines(&[trouble]));
+        ensure!(
+            trouble["reason"] == case.reason,
+            "unexpected diagnosis for {about}:{}",
+            lines(&[trouble])
+        );
         names_all(stage, case, &trouble)?;
         let said = why(stage, &about)?;
         let says = |field: &str| said.contains(&words(text(&trouble, field)));
-        ensure!(says("cause") && says("next"), "`podium why {about}` says: {said}");
+        ensure!(says("cause") && says("next"), "unexpected output of `podium why {about}`: {said}");
         Ok(trouble)
     })?;
     Ok(Diagnosis { trouble, after })
@@ -125,14 +129,14 @@ fn is_healed(stage: &mut Fixture, case: &Case) -> anyhow::Result<()> {
         let all = troubles(stage)?;
         ensure!(all.iter().all(|it| it["reason"] != case.reason), "the list has:{}", lines(&all));
         let own = stage.ask("GET", &path_of(&about), &Value::Null)?;
-        // Of a machine something else may be true; a workload has to run.
+        // A node may have unrelated problems, but a workload must be healthy.
         let runs = own["severity"] == "Fine" || about.starts_with("node/");
-        ensure!(runs, "of {about} it says:{}", lines(&[own]));
+        ensure!(runs, "unexpected diagnosis for {about}:{}", lines(&[own]));
         Ok(())
     })
 }
 
-/// Nothing is said of a cluster that has no fault, however slow its machines are.
+/// Checks that a healthy cluster reports no problems, however slow its machines are.
 fn is_calm(stage: &mut Fixture) -> anyhow::Result<()> {
     let nothing: FaultAction = |_| Ok(());
     until(stage, SAID, nothing, |stage| {
@@ -142,7 +146,7 @@ fn is_calm(stage: &mut Fixture) -> anyhow::Result<()> {
     })
 }
 
-/// Looks until `look` has nothing against it; at `limit` the error is what it had last.
+/// Retries `look` until it succeeds. After `limit`, returns its last error.
 fn until<T>(
     stage: &mut Fixture,
     limit: Duration,
@@ -166,7 +170,7 @@ fn troubles(stage: &mut Fixture) -> anyhow::Result<Vec<Value>> {
     list["items"].as_array().cloned().context("a list without items")
 }
 
-/// Of `node/n2` or `deployment/web`.
+/// Returns the API path for a subject such as `node/n2` or `deployment/web`.
 fn path_of(about: &str) -> String {
     let namespace = if about.starts_with("node/") { "kube-system" } else { "default" };
     format!("/apis/podium.dev/v1/namespaces/{namespace}/troubles/{}", about.replace('/', "."))
@@ -182,7 +186,7 @@ fn names_all(stage: &Fixture, case: &Case, trouble: &Value) -> anyhow::Result<()
     Ok(())
 }
 
-/// All that the command prints, however it ends: its exit code says that something is wrong.
+/// Returns the output of `podium why` regardless of its exit code, which is non-zero when it finds a problem.
 fn why(stage: &Fixture, about: &str) -> anyhow::Result<String> {
     let program = std::env::var_os("PODIUM").context("PODIUM names the program (make sets it)")?;
     let mut command = std::process::Command::new(program);
@@ -190,7 +194,7 @@ fn why(stage: &Fixture, about: &str) -> anyhow::Result<String> {
     Ok(words(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat())))
 }
 
-/// However its lines are broken.
+/// Normalizes whitespace.
 fn words(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -207,7 +211,7 @@ fn lines(troubles: &[Value]) -> String {
     if troubles.is_empty() { " nothing".to_owned() } else { troubles.iter().map(line).collect() }
 }
 
-/// In the rig, and with real timings.
+/// Formats the measured detection time and its estimate at default timings.
 fn seconds(case: &Case, told: &Diagnosis, factor: u32) -> [String; 2] {
     let (real, bound) = if case.waits { (told.after / factor, "") } else { (told.after, "≤ ") };
     let late = if real > PROMISED { " (late)" } else { "" };

@@ -1,8 +1,8 @@
-//! The pages of `docs/tasks`, typed as they stand into a shell with the real `podium` and kubectl. `make campaign ONLY=pages MINUTES=0`
-//! runs it.
+//! Documentation test: runs the commands in `docs/tasks` verbatim with the real `podium` and kubectl (`make campaign ONLY=pages
+//! MINUTES=0`).
 //!
-//! All pages have one cluster of three machines, which `podium up` makes as it does for a reader: it is called `demo`, in a folder that
-//! looks like a checkout. A page that fails stops no other, so none may need what another leaves.
+//! All pages share a three-machine cluster named `demo`, created by `podium up` in a directory that resembles a checkout. A failing page
+//! does not stop the others, so pages must be independent.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -18,19 +18,19 @@ use podium_qemu_tests::scenario::{image, project};
 use podium_qemu_tests::tools::Tool;
 use podium_tidy::markdown::{self, DocPage, TASKS};
 
-/// It finds the cluster as a stranger does, so its times are his.
+/// This page runs first, so that its timings match a new user's.
 const FIRST: &str = "first-application";
-/// It switches a machine off, and leaves it so if it fails.
+/// This page runs last, because it powers a machine off and leaves it off on failure.
 const LAST: &str = "repair";
 /// What `make up FORWARD=8080:30080` runs, as the pages ask for it, but offline.
 const UP: [&str; 4] = ["up", "--offline", "--forward", "8080:30080"];
-/// An emulated cluster takes half of that to see that a machine is gone. Each promise that is broken costs all of it.
+/// Retry timeout per command. An emulated cluster needs half of it to detect a failed machine, and each failing command uses all of it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Runs the commands of the pages.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only these pages, as `repair`.
+    /// The pages to run, such as `repair`.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
 }
@@ -63,7 +63,7 @@ fn name(page: &DocPage) -> &str {
     page.path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default()
 }
 
-/// Prints the seconds of each command, and those since the top of the page.
+/// Runs a page and prints each command's duration and the cumulative time.
 fn is_true(reader: &DocRunner, page: &DocPage) -> bool {
     println!("\n{}", page.path.display());
     let started = Instant::now();
@@ -74,7 +74,7 @@ fn is_true(reader: &DocRunner, page: &DocPage) -> bool {
     followed.inspect_err(|error| println!("NOT TRUE: {error:#}")).is_ok()
 }
 
-/// What a reader has after `make image`. Its cluster ends with it.
+/// A directory that resembles a checkout after `make image`. Dropping it stops its cluster.
 struct Checkout {
     folder: PathBuf,
     podium: PathBuf,
@@ -88,7 +88,7 @@ impl Checkout {
         let (folder, cache) = (project.join(".podium/pages"), project.join(".podium/cache"));
         let checkout = Self { folder: folder.clone(), podium: Path::new(&podium).canonicalize()? };
         if folder.exists() {
-            // A run that was killed has left its cluster on.
+            // A killed run may have left its cluster running.
             checkout.podium(&["down", "--force"])?;
             std::fs::remove_dir_all(&folder)?;
         }
@@ -101,7 +101,7 @@ impl Checkout {
         symlink(project.join("examples"), folder.join("examples"))?;
         symlink(image()?.canonicalize()?, folder.join(".podium/image"))?;
         symlink(&cache, folder.join(".podium/cache"))?;
-        // In the place of `docker build` and `docker save` in own-image.md.
+        // Substitutes for `docker build` and `docker save` in own-image.md.
         let mut own = content::labelled(&cache, "shop/hello", "shop")?;
         own.command = vec!["echo", "Hello from my image"];
         own.write_archive("docker.io/shop/hello:1", &folder.join("hello.tar"))?;
@@ -115,7 +115,7 @@ impl Checkout {
         Ok(String::from_utf8(debian::run(command)?)?)
     }
 
-    /// He has a home of his own: no page reads or changes the kubeconfig of who runs this.
+    /// Creates a runner with a private home directory, so that pages cannot touch the user's kubeconfig.
     fn reader(&self) -> anyhow::Result<DocRunner> {
         let others = std::env::var_os("PATH").unwrap_or_default();
         let path = [self.folder.join("bin")].into_iter().chain(std::env::split_paths(&others));

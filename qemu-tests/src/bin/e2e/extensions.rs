@@ -1,7 +1,7 @@
-//! An operator with a kind of two versions, three webhooks, a certificate that it renews by itself, a finalizer and a leader goes through
-//! an upgrade of itself and one of the cluster, while somebody makes objects in both versions and never tries again.
+//! API extension suite: an operator with a two-version CRD, three webhooks, certificate rotation, a finalizer and leader election is
+//! upgraded, and then so is the cluster, while a client creates objects in both versions without retries.
 //!
-//! `make campaign ONLY=extensions` runs it; the operator is `src/first_hour/kube/src/bin/kettles`.
+//! `make campaign ONLY=extensions` runs it. The operator is in `fixtures/clients/kube/src/bin/kettles`.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -19,9 +19,9 @@ use podium_qemu_tests::versions::NextVersion;
 use serde_json::{Value, json};
 
 const DEFINITION: &str = "customresourcedefinition/kettles.example.org";
-/// Between two kettles.
+/// Interval between object creations.
 const PACE: Duration = Duration::from_secs(2);
-/// For three machines, at real timings.
+/// Upgrade timeout for three machines on real hardware.
 const UPGRADE_LIMIT: Duration = Duration::from_secs(240);
 
 const SCENARIOS: [Scenario; 5] = [
@@ -134,7 +134,7 @@ fn it_begins(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// After three, nobody trusts the authority that there was.
+/// After three rotations, the original CA is no longer in the bundle.
 fn it_renews_its_certificate(rig: &mut Rig) -> anyhow::Result<()> {
     let count = |rig: &Rig| {
         let asked = ["get", "secret", "-n", "kettles", "kettles", "-o", "jsonpath={.data.count}"];
@@ -155,7 +155,7 @@ fn it_is_upgraded(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A write that is under way at a machine that stops may fail, as that of any kind; none does for a webhook that was not reached.
+/// In-flight writes to a stopping machine may fail, as for any kind. None may fail because a webhook was unreachable.
 fn the_cluster_is_upgraded(rig: &mut Rig) -> anyhow::Result<()> {
     let image = OsImage::open(&image()?)?;
     rig.wait_blessed(&image.version()?.to_string())?;
@@ -176,7 +176,7 @@ fn the_kind_ends(rig: &mut Rig) -> anyhow::Result<()> {
     let uid = ["get", DEFINITION, "--ignore-not-found", "-o", "jsonpath={.metadata.uid}"];
     let before = rig.kubectl.run(&uid)?;
     rig.kubectl.run(&["delete", DEFINITION, "--wait=false"])?;
-    // The operator makes another with its next certificate.
+    // The operator recreates the CRD at its next certificate rotation.
     rig.until("the kind to end", |rig| Ok((rig.kubectl.run(&uid)? != before).then_some(())))?;
     let farewells =
         names(&rig.list("/api/v1/namespaces/default/configmaps?labelSelector=farewell")?);
@@ -189,7 +189,7 @@ fn names(objects: &[Value]) -> BTreeSet<String> {
     objects.iter().filter_map(|it| it["metadata"]["name"].as_str().map(str::to_owned)).collect()
 }
 
-/// Does something while kettles are made, and waits until the operator has done its part. Gives why those were not made that were not.
+/// Runs an action while Kettles are created, and waits until they are reconciled. Returns the errors of failed creations.
 fn under_writes(
     rig: &mut Rig,
     prefix: &str,
@@ -222,7 +222,7 @@ fn under_writes(
     Ok(failed)
 }
 
-/// These are there, all have passed the webhooks and the operator, and both versions say the same.
+/// Checks that these Kettles exist, passed the webhooks, are reconciled, and agree in both API versions.
 fn all_are_boiled(rig: &mut Rig, made: &[String]) -> anyhow::Result<()> {
     rig.until("all kettles to be boiled", |rig| {
         let (old, new) = (rig.list(&path("v1"))?, rig.list(&path("v2"))?);

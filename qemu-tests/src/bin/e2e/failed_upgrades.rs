@@ -1,5 +1,5 @@
-//! Upgrades of a whole cluster that do not go smoothly: the version is bad, whoever leads loses its power at each step, or a version
-//! was missed. `make campaign ONLY=setbacks` runs them in turn; the simulator shows the same decisions for thousands of seeds.
+//! Failed upgrade suite: a broken version, leader power loss at each step, and a skipped version. `make campaign ONLY=setbacks` runs the
+//! cases in turn. The simulator tests the same decisions with thousands of seeds.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, image};
 use podium_qemu_tests::versions::NextVersion;
 
-/// With how many machines each.
+/// The cases, each with its number of machines.
 const CASES: [(u16, Scenario); 3] = [
     (5, ("a bad version reaches one machine of five", a_bad_version_reaches_one_machine)),
     (3, ("an upgrade whose leader dies at each step completes", the_leader_dies_at_each_step)),
     (1, ("who leaves a version out keeps its data", a_version_is_left_out)),
 ];
 
-/// Of real machines.
+/// Timeout on real hardware.
 const LIMIT: Duration = Duration::from_secs(300);
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Pods that take their time to leave, so that this is a step at which something can happen.
+/// Pods that terminate slowly, so that a fault can be injected during the drain.
 const SLOW_TO_LEAVE: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -40,13 +40,13 @@ spec:
       - {name: shell, image: busybox, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}
 ";
 
-/// Has upgrades go wrong.
+/// Test cluster upgrades that go wrong.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The first case. They begin anew behind the last.
+    /// Index of the first case; indices wrap around.
     #[arg(long, default_value_t = 0)]
     first: usize,
-    /// How many.
+    /// The number of cases.
     #[arg(long, default_value_t = CASES.len())]
     cases: usize,
 }
@@ -85,7 +85,7 @@ fn the_leader_dies_at_each_step(rig: &mut Rig) -> anyhow::Result<()> {
     let mut unseen = vec![" gets ", "pods leave ", " boots "];
     let steps = unseen.clone();
     let status = rig.follow_upgrade(rig.cluster.patient(LIMIT), |rig, step| {
-        // That it waits for the one whose power was cut is no step.
+        // Waiting for the powered-off machine does not count as a step.
         if !steps.iter().any(|words| step.contains(words)) {
             return Ok(());
         }
@@ -124,7 +124,7 @@ fn offer(rig: &mut Rig, change: Change) -> anyhow::Result<NextVersion> {
     Ok(next)
 }
 
-/// All machines have this version, and take pods.
+/// Checks that all machines run this version and are schedulable.
 fn all_serve(rig: &mut Rig, version: &str) -> anyhow::Result<()> {
     rig.wait_blessed(version)?;
     rig.wait_ready()?;

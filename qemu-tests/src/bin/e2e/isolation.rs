@@ -1,5 +1,6 @@
-//! An attack on a machine from within: pods that babble, and pods that take all they can get. Everybody else goes on.
-//! `make campaign ONLY=attack` runs it; what each limit does has a test of its own beside it.
+//! Pod isolation suite: pods that send random traffic or exhaust resources must not disrupt other workloads.
+//!
+//! `make campaign ONLY=attack` runs it. Each limit also has its own lower-level test.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -15,7 +16,7 @@ use pods::{ATTACKERS, BABBLE, BABBLER, bystander};
 
 const MACHINES: [u16; 3] = [0, 1, 2];
 
-/// What must be after the attack as it was before: the `node` process of each machine, and each bystander's container.
+/// Identities that must not change: each machine's `node` process and each bystander container.
 type ProcessBaseline = BTreeMap<String, String>;
 
 fn lives(rig: &Rig) -> anyhow::Result<ProcessBaseline> {
@@ -40,7 +41,7 @@ fn bystanders_come_to_run(rig: &mut Rig) -> anyhow::Result<()> {
 fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
     let before = lives(rig)?;
     rig.apply(ATTACKERS)?;
-    // Each says when it has done its worst, or is ended for it.
+    // Each pod logs when it reaches its limit, or is killed.
     for pod in ["forks", "memory", "disk", "hosts"] {
         rig.until(&format!("{pod} to be at its end"), |rig| {
             let phase = rig.kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.status.phase}"])?;
@@ -51,7 +52,7 @@ fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> 
     rig.wait_for_ready(&MACHINES)?;
     let after = lives(rig)?;
     ensure!(before == after, "{before:?}\nbecame\n{after:?}");
-    // A machine that is full of processes starts and ends pods all the same.
+    // A machine that is out of PIDs must still start and stop pods.
     rig.kubectl.run(&["delete", "pod", "-l", "side=attacker", POD_LIMIT])?;
     rig.apply(&bystander(&machine_name(0)).replace("bystander-", "after-"))?;
     let after = format!("pod/after-{}", machine_name(0));
@@ -71,7 +72,7 @@ fn random_datagrams_and_names_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
             kubectl.run(&["exec", "babbler", "--", "bash", "-c", BABBLE, &victim, &seconds])
         }))
     })?;
-    let rounds: u32 = babbler.join().ok().context("it has panicked")??.trim().parse()?;
+    let rounds: u32 = babbler.join().ok().context("the sender thread panicked")??.trim().parse()?;
     println!("each port was sent random bytes {rounds} times");
     ensure!(rounds > 0, "nothing was sent");
     let name = "kubernetes.default.svc.cluster.local";

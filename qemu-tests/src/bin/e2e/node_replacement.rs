@@ -1,6 +1,6 @@
-//! Five machines that come and go while clients write and read: any two are off, each is destroyed and replaced by a blank one, and
-//! then three are destroyed at once. `make campaign ONLY=turnover` runs it, for half an hour; `vm::extended::recovery` shows as much of three
-//! machines in `make long`.
+//! Node replacement suite with five machines under API load: every pair is powered off, each machine is replaced with a blank one, and then
+//! three are destroyed at once. `make campaign ONLY=turnover` runs it in half an hour. `vm::extended::recovery` covers three machines in
+//! `make long`.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,14 @@ use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
 
 const ALL: [u16; 5] = [0, 1, 2, 3, 4];
 const MEMORY_MEBIBYTES: u32 = 256;
-/// Each two stand beside each other once.
+/// A sequence in which every pair of machines is adjacent once.
 const WALK: [u16; 11] = [0, 1, 2, 3, 4, 0, 2, 4, 1, 3, 0];
 
-/// At two machines, so that emulated ones have processors left to boot.
+/// A light load on two machines, which leaves CPU time for emulated boots.
 const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
-/// Before and after whatever happens.
+/// Writes required before and after each fault.
 const WRITES: u64 = 30;
-/// A voter that is away for less than ten minutes keeps its seat.
+/// A voter that is down for less than ten minutes stays a voter.
 const SEAT_KEPT: Duration = Duration::from_secs(540);
 
 const SCENARIOS: [Scenario; 4] = [
@@ -35,8 +35,8 @@ fn all_but(off: &[u16]) -> Vec<u16> {
     ALL.into_iter().filter(|machine| !off.contains(machine)).collect()
 }
 
-/// Does something to these machines while clients write and read at two others. Says how many writes were not answered, and fails
-/// if an answer was not true.
+/// Runs an action on these machines while clients use two others. Reports the number of unanswered writes, and fails if the history is not
+/// linearizable.
 fn under_clients(
     rig: &mut Rig,
     machines: &[u16],
@@ -71,7 +71,7 @@ fn any_two_may_be_off(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_answers(&ALL)
 }
 
-/// Destroys a machine and waits until a blank one votes in its place. What was written before is there.
+/// Destroys a machine, waits until a blank replacement is a voter, and checks that earlier writes persist.
 fn replace(
     rig: &mut Rig,
     machine: u16,
@@ -109,7 +109,7 @@ fn the_fifth_is_replaced_without_a_command(rig: &mut Rig) -> anyhow::Result<()> 
 
 fn three_are_destroyed_at_once(rig: &mut Rig) -> anyhow::Result<()> {
     let (left, lost) = ALL.split_at(2);
-    // Whoever goes on has it then.
+    // This ensures that the surviving machine has the data.
     let known = rig.written(left[0])?;
     ensure!(rig.written(left[1])? == known, "two machines have not the same");
     for machine in lost {

@@ -1,4 +1,5 @@
-//! Years and enemies, where it takes more machines or more time than `vm::operations` has. `make campaign ONLY=years` runs it.
+//! Operations suite: backup, joining, key rotation and failing disks, beyond what `vm::operations` covers. `make campaign ONLY=years` runs
+//! it.
 
 mod backup;
 mod certificates;

@@ -1,5 +1,5 @@
-//! Operators in pods, with the tokens and rights of their ServiceAccounts, miss no object while the leader dies and their machine is
-//! drained. `make campaign ONLY=operators` runs it; what they do is in [`podium_qemu_tests::client_compat::operators`].
+//! Operator suite: in-cluster operators with ServiceAccount credentials miss no object during a leader failure and a node drain. `make
+//! campaign ONLY=operators` runs it. The operators are in [`podium_qemu_tests::client_compat::operators`].
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use podium_qemu_tests::tools::Tool;
 use serde_json::Value;
 
 const ALL: [u16; 3] = [0, 1, 2];
-/// Images, and the namespaces that they look after.
+/// Operator names, used for both the image and the watched namespace.
 const OPERATORS: [&str; 2] = ["kopf", "kube"];
-/// Between two wishes: emulated Python keeps up with that.
+/// Interval between changes, slow enough for Python under emulation.
 const PACE: Duration = Duration::from_secs(2);
 
 const SCENARIOS: [Scenario; 3] = [
@@ -67,7 +67,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     })
 }
 
-/// Not on the leader: they are to live through its death.
+/// Starts the operators on a follower, so that they survive the leader's failure.
 fn operators_begin(rig: &mut Rig) -> anyhow::Result<()> {
     let leader = machine_name(rig.leader()?);
     wish(&rig.kubectl, "early", 0)?;
@@ -89,8 +89,8 @@ fn the_leader_dies(rig: &mut Rig) -> anyhow::Result<()> {
         rig.cluster.inject(&Fault::PowerOn(leader))?;
         rig.wait_for_answers(&ALL)
     })?;
-    // One that begins anew lists all there is, which would hide a gap in its watch.
-    ensure!(lives(rig)? == before, "an operator has begun anew");
+    // A restarted operator relists, which would hide a gap in its watch.
+    ensure!(lives(rig)? == before, "an operator has restarted");
     Ok(())
 }
 
@@ -107,7 +107,7 @@ fn their_machines_are_drained(rig: &mut Rig) -> anyhow::Result<()> {
     })
 }
 
-/// Does something while ConfigMaps are made and changed, and waits until the operators have done their part.
+/// Runs an action while ConfigMaps are created and updated, and waits until the operators have reconciled them.
 fn under_wishes(
     rig: &mut Rig,
     prefix: &str,
@@ -121,7 +121,7 @@ fn under_wishes(
         let wishing = scope.spawn(move || {
             let turns =
                 (0..).take_while(|_| end.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout));
-            // Each is made, and changed once.
+            // Each ConfigMap is created and then updated once.
             turns
                 .filter(|turn| wish(&kubectl, &format!("{prefix}-{}", turn / 2), *turn).is_ok())
                 .count()

@@ -1,7 +1,7 @@
-//! Replicated volumes, where it takes more time than `vm::replicated_volumes` has.
+//! Replicated volume suite, for tests that take too long for `vm::replicated_volumes`.
 //!
-//! `make campaign ONLY=replicated` tells the stories, and arguments choose among them. `podium-e2e volume-failover` counts losses of a
-//! database's machine instead: `make campaign ONLY=failovers`.
+//! `make campaign ONLY=replicated` runs it. `podium-e2e volume-failover` (`make campaign ONLY=failovers`) tests repeated failures of a
+//! database's machine.
 
 mod benchmarks;
 mod drbd;
@@ -22,7 +22,7 @@ pub(crate) fn run(wanted: &[String]) -> anyhow::Result<()> {
     suite::run(wanted, &[STORIES])
 }
 
-/// A claim of a class; `more` is further fields of its spec, each with a comma behind it.
+/// Builds a PVC manifest. `more` has extra spec fields, each followed by a comma.
 fn claim(name: &str, class: &str, size: &str, more: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: {name}}}\n\
@@ -30,7 +30,7 @@ fn claim(name: &str, class: &str, size: &str, more: &str) -> String {
     )
 }
 
-/// A pod with a shell that has each of these claims on a folder of its name; `more` as for a [`claim`].
+/// Builds a shell pod that mounts each PVC at a directory of the same name. `more` is as for [`claim`].
 fn pod(name: &str, claims: &[&str], more: &str) -> String {
     let each = |form: fn(&str) -> String| claims.iter().map(|it| form(it)).collect::<String>();
     let mounts = each(|it| format!("{{name: {it}, mountPath: /{it}}},"));

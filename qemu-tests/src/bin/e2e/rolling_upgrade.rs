@@ -1,9 +1,8 @@
-//! Three machines go to the next version, one after the other, under clients that write, clients that read what was written, and clients of
-//! a Service that never try a request again.
+//! Rolling upgrade of three machines under API writers, API readers and Service clients that never retry.
 //!
-//! The next version is the one under test with another number. All times are real ones, and may be as much longer as an emulated machine is
-//! slower ([`podium_local_cluster::Cluster::patient`]). `make campaign ONLY=rollout` runs it, for ten minutes; `vm::slots` shows as much of
-//! one machine at every change.
+//! The target is the image under test with a higher version number. Time limits are for real hardware and scaled for emulation
+//! ([`podium_local_cluster::Cluster::patient`]). `make campaign ONLY=rollout` runs it in ten minutes. `vm::boot_slots` covers one machine
+//! in CI.
 
 use std::time::{Duration, Instant};
 
@@ -20,9 +19,9 @@ use crate::service_probe::ServiceProbe;
 const ALL: [u16; 3] = [0, 1, 2];
 const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
 
-/// From the order to the last machine's service.
+/// Time allowed from the upgrade request until the last machine is ready.
 const LIMIT: Duration = Duration::from_secs(180);
-/// For how long nobody may get an answer to a write while one machine after the other goes.
+/// The longest allowed write outage during the upgrade.
 const GAP: Duration = Duration::from_secs(1);
 
 fn go_to_the_next_version(rig: &mut Rig, probe: &ServiceProbe) -> anyhow::Result<()> {
@@ -56,7 +55,7 @@ fn go_to_the_next_version(rig: &mut Rig, probe: &ServiceProbe) -> anyhow::Result
     );
     linearizability::check(&done)?;
     ensure!(failed == 0, "{failed} requests failed");
-    ensure!(gap <= most, "nobody could write for {gap:?}, longer than {most:?}");
+    ensure!(gap <= most, "the write outage lasted {gap:?}, longer than {most:?}");
     let machines = rig.list(MACHINES)?;
     ensure!(machines.iter().all(|machine| blessed(machine) == Some(next.version.as_str())));
     Ok(())

@@ -1,4 +1,4 @@
-//! Traffic, where it takes more machines or more time than `vm::traffic` has. `make campaign ONLY=traffic` runs it.
+//! Networking suite, for tests that need more machines or time than `vm::traffic`. `make campaign ONLY=traffic` runs it.
 
 mod dual_stack;
 mod gateway;

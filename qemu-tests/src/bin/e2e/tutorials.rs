@@ -1,4 +1,4 @@
-//! The manifests of `docs/tutorials.md`, which others have written, on the shipped image. `make campaign ONLY=tutorials` runs it.
+//! Runs the unmodified third-party manifests of `docs/tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
 
 mod images;
 
@@ -15,16 +15,16 @@ const TUTORIALS: [Scenario; 4] = [
     ("batch", the_job_computes_pi),
 ];
 
-/// Makes the tutorials' images, and tries the tutorials.
+/// Build the tutorial images and run the tutorials.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Only writes the images, for `podium up --image-archive`.
     #[arg(long)]
     images: bool,
-    /// Only these tutorials.
+    /// The tutorials to run; all by default.
     #[arg(long, value_delimiter = ',', value_parser = TUTORIALS.map(|(name, _)| name))]
     only: Vec<String>,
-    /// On how many machines.
+    /// The number of machines.
     #[arg(long, default_value_t = 1)]
     nodes: u16,
 }
@@ -41,9 +41,9 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut sums = Command::new("sha256sum");
     sums.args(["--check", "SHA256SUMS"])
         .current_dir(project().join("qemu-tests/fixtures/tutorials"));
-    debian::run(sums).context("a manifest is not as its authors wrote it")?;
+    debian::run(sums).context("a manifest differs from its upstream checksum")?;
     let mut options = blank("tutorials")?;
-    // The guestbook and the shipper ask for 800 MiB, and the database does not say what it takes.
+    // The guestbook and the log shipper request 800 MiB, and the database has no requests.
     (options.machines, options.memory_mebibytes) = (nodes, 1536);
     options.application.image_archives = archives;
     let mut chosen = TUTORIALS.to_vec();
@@ -81,7 +81,7 @@ fn a_new_pods_line_reaches_the_collector(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn rows_outlive_the_leader_and_its_disk(rig: &mut Rig) -> anyhow::Result<()> {
     apply(rig, "database")?;
-    // One after the other, and each may take minutes on a busy host.
+    // The pods start in sequence, and each may take minutes on a busy host.
     for number in 0..3 {
         for state in ["Running", "1/1"] {
             until_printed(rig, &format!("get pod patronidemo-{number}"), state)?;
@@ -98,12 +98,12 @@ fn rows_outlive_the_leader_and_its_disk(rig: &mut Rig) -> anyhow::Result<()> {
     all_have(rig, "1\n2\n")
 }
 
-/// Through the Service whose Endpoints Patroni writes. The statement may be run twice.
+/// Runs a statement through the Service whose Endpoints Patroni manages. It may be run twice.
 fn write(rig: &mut Rig, statement: &str) -> anyhow::Result<()> {
     rig.until(statement, |rig| sql(rig, "patronidemo", statement).map(Some)).map(drop)
 }
 
-/// Each pod, and the Service of the replicas.
+/// Checks the rows in each pod and through the replica Service.
 fn all_have(rig: &mut Rig, rows: &str) -> anyhow::Result<()> {
     rig.until("the rows on all servers", |rig| {
         let addresses =
@@ -127,7 +127,7 @@ fn the_job_computes_pi(rig: &mut Rig) -> anyhow::Result<()> {
     kubectl(rig, &format!("wait job/pi --for=condition=Complete {POD_LIMIT}"))?;
     let printed = kubectl(rig, "logs job/pi")?;
     let decimals = printed.trim().strip_prefix("3.").unwrap_or_default();
-    // Six nines begin at the 762nd place.
+    // Pi has six nines from the 762nd decimal place.
     ensure!(decimals.len() == 1999 && decimals.find("999999") == Some(761), "not pi: {printed}");
     Ok(())
 }
@@ -142,7 +142,7 @@ fn wait_for_replicas(rig: &Rig, workload: &str, replicas: u32) -> anyhow::Result
     kubectl(rig, &format!("wait {workload} {ready} {POD_LIMIT}")).map(drop)
 }
 
-/// The pods with these labels, of which there must be so many.
+/// Lists the pods with these labels and checks their count.
 fn pods(rig: &Rig, labels: &str, count: usize) -> anyhow::Result<Vec<String>> {
     let names = kubectl(rig, &format!("get pods -o name -l {labels}"))?;
     ensure!(names.lines().count() == count, "not {count} pods have {labels}: {names}");

@@ -1,18 +1,14 @@
-//! The power fails in the midst of an upgrade, at every write and flush that a real one makes: one of the two versions boots, and has
-//! what was written before.
+//! Upgrade crash consistency suite: power fails at every write and flush of a real upgrade, and one of the two versions must boot with its
+//! data.
 //!
-//! ```text
-//!  recorded once   the disk before, and all writes from the order to the blessing: the node's, PID 1's, the firmware's
-//!  each case       the disk as a cut leaves it ──► STATE is whole and its store has the object
-//!                          │
-//!                          └──► a state that has not booted yet ──► boots, is Ready, and has the object
-//! ```
+//! The upgrade is recorded once: the initial disk, and all writes by the node, PID 1 and the firmware until the boot is marked good. Each
+//! case rebuilds the disk after a cut and checks that STATE is intact and the store has the test object.
 //!
-//! Most cuts leave what others have left: STATE differs by a few lines of a log, and an image that has no name yet by how much of it is
-//! there. What a boot depends on is what [`state_of`] tells, and each of those states boots once. That the store outlives a cut anywhere
-//! is also shown under load (`vm::power_loss`), and that a name leads nowhere but to a whole image in `podium_init::slots`.
+//! Most cuts differ only in log lines or in the size of a partial image. [`state_of`] summarizes what affects the next boot, and each
+//! distinct state is booted once. `vm::power_loss` tests the store under load, and `podium_init::slots` tests that a slot name only refers
+//! to a complete image.
 //!
-//! What this does not show: cuts while the firmware writes its variables. An upgrade to a newer version needs none.
+//! Not covered: power loss during UEFI variable writes, which an upgrade to a newer version does not need.
 
 mod recording;
 
@@ -37,16 +33,16 @@ use recording::Recording;
 
 pub(crate) const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 pub(crate) const WRITTEN: &str = "before-the-upgrade";
-/// It stands nowhere else on the disk.
+/// A marker that occurs nowhere else on the disk.
 pub(crate) const WORD: &str = "quercus-suber-1729";
 
-/// Cuts the power in an upgrade.
+/// Simulate power loss during an upgrade.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The first case. Behind the last point, they begin anew with other writes that are lost.
+    /// Index of the first case. After the last cut point, cases repeat with other lost writes.
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// How many.
+    /// The number of cases.
     #[arg(long, default_value_t = 2000)]
     cases: u64,
 }
@@ -88,17 +84,17 @@ fn try_case(recording: &mut Recording, case: u64) -> anyhow::Result<()> {
     recording.note(state, case, &version)
 }
 
-/// Which version boots, if it serves and has the object.
+/// Boots the disk, checks that the node is ready and has the object, and returns the booted version.
 fn boot(cluster: &mut Cluster) -> anyhow::Result<String> {
     cluster.power_on()?;
     let report = cluster.wait_served(0, BOOT_LIMIT)?;
     let kept = cluster.api()?.get(&format!("{CONFIG_MAPS}/{WRITTEN}"))?.json()?;
-    ensure!(kept["data"]["word"] == WORD, "what was written is {kept}");
-    Ok(report["version"].as_str().context("it does not say what runs")?.to_owned())
+    ensure!(kept["data"]["word"] == WORD, "the stored object has changed: {kept}");
+    Ok(report["version"].as_str().context("the machine report has no version")?.to_owned())
 }
 
-/// What the next boot depends on: the names and contents of the boot partition, how far the machine's last boot had come, and which
-/// order the node remembers. Fails if STATE is damaged, or its store has lost the object.
+/// Summarizes what affects the next boot: the boot partition's files, the progress of the last boot, and the node's stored upgrade request.
+/// Fails if STATE is corrupt or the store has lost the object.
 fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     let state = StatePartition::copy(disk, room.join("state"))?;
     state.check()?;
@@ -121,7 +117,7 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Whether a copy of a machine's store opens, and has the word.
+/// Checks that a copy of the store opens and contains the marker.
 fn holds_the_word(folder: &Path) -> anyhow::Result<bool> {
     let member = std::fs::read_to_string(folder.join("identity/member"))?;
     let member = MemberId(u64::from_str_radix(member.trim(), 16)?);

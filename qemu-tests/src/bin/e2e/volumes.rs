@@ -1,4 +1,4 @@
-//! Volumes, where it takes more machines or more time than `vm::volumes` has. `make campaign ONLY=disks` runs it.
+//! Volume suite, for tests that need more machines or time than `vm::volumes`. `make campaign ONLY=disks` runs it.
 
 mod csi;
 mod local;

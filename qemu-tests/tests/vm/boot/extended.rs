@@ -64,7 +64,7 @@ fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Resul
 }
 
 #[test]
-fn disks_with_foreign_data_are_left_alone() -> anyhow::Result<()> {
+fn disks_with_foreign_data_are_not_modified() -> anyhow::Result<()> {
     let foreign = ForeignDisks::make()?;
     let options = ClusterOptions { extra_disks: foreign.disks(), ..blank("vm-boot-foreign")? };
     let mut cluster = Cluster::prepare(&options)?;
@@ -95,7 +95,7 @@ fn disks_with_foreign_data_are_left_alone() -> anyhow::Result<()> {
     cluster.power_on()?;
     cluster.wait_ready(BOOT_LIMIT, |_| {})?;
     cluster.machine(0).cut_power()?;
-    // Whose STATE is there needs not be named any more.
+    // Once STATE exists, the config need not name its disk.
     std::fs::write(&config, &unnamed)?;
     cluster.power_on()?;
     cluster.wait_ready(BOOT_LIMIT, |_| {})?;

@@ -1,7 +1,7 @@
-//! What a worker's certificate is good for: what is its own, and nothing else.
+//! Node authorization test: a worker's certificate gives access only to that node's own objects.
 //!
-//! The credential is `/var/lib/podium/identity/api` on the worker's STATE: `node.pem` (certificate and key), `authority.pem` and
-//! `kubeconfig`. A pod with a hostPath has them; kubectl takes them as they are, with the server of the administrator's.
+//! A hostPath pod reads the credential from `/var/lib/podium/identity/api`: `node.pem` (certificate and key), `authority.pem` and
+//! `kubeconfig`. kubectl uses it with the admin kubeconfig's server address.
 
 use std::path::Path;
 
@@ -9,11 +9,11 @@ use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use podium_qemu_tests::tools::Tool;
 
-/// The fourth of four machines, three of which were blank before it came.
+/// The fourth machine, which joins after the other three have bootstrapped.
 pub(crate) const WORKER: &str = "n4";
 const VOTER: &str = "n1";
 
-/// A pod on a node that uses a Secret, and has the node's credential.
+/// Builds a Secret and a pod that uses it and mounts its node's credential.
 fn user_of_secret(node: &str, secret: &str) -> String {
     format!(
         "
@@ -46,7 +46,7 @@ pub(crate) fn credential(rig: &Rig, file: &str) -> anyhow::Result<String> {
     rig.kubectl.run(&["exec", &pod, "--", "cat", &path])
 }
 
-/// kubectl as the worker: its files, and the server that the administrator uses.
+/// Returns a kubectl that authenticates as the worker.
 fn as_the_worker(rig: &Rig, folder: &Path) -> anyhow::Result<Tool> {
     let server =
         rig.kubectl.run(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"])?;
@@ -97,7 +97,7 @@ pub(crate) fn a_workers_certificate_is_good_for_what_is_its_own(
     for (arguments, why) in refused {
         let output = worker.try_run(arguments, "")?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        // kubectl says "(Forbidden)" of an object, and of a stream what the server said.
+        // kubectl prints "(Forbidden)" for objects, and the server's message for streams.
         let forbidden = !output.status.success() && said.to_lowercase().contains("forbidden");
         ensure!(forbidden && said.contains(why), "{arguments:?}: {said}");
     }

@@ -1,6 +1,6 @@
-//! A worker that was taken over and writes all it may: its own server is lost, and nobody else's.
+//! Test that a compromised worker cannot disrupt other machines by flooding the API with permitted writes.
 //!
-//! What it may write stands in `orchestrator/api/server/src/admission/node_limits.rs`, with tests of each limit.
+//! `orchestrator/api/server/src/admission/node_limits.rs` defines and tests each limit.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,23 +13,23 @@ use serde_json::{Value, json};
 use super::ALL;
 use super::node_authorization::{WORKER, credential};
 
-/// At each voter, for each kind of write: six of the eight connections that a node may have there.
+/// Writers per voter and kind of write: six of the eight connections that a node may open.
 const WRITERS: usize = 2;
-/// No answer is waited for longer.
+/// Request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Before it tries again to get in.
+/// Reconnect interval.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How often the servers answered what.
+/// Response counts by HTTP status.
 type ResponseCounts = BTreeMap<u16, usize>;
 
-/// What is written again and again: nearly as large as it may be, and never twice the same.
+/// A repeated write of nearly the maximum size, with different content each time.
 #[derive(Clone)]
 struct LargeRequest {
     method: &'static str,
     path: String,
     object: Value,
-    /// Where in the object its size comes from.
+    /// JSON pointer to the padded field.
     grows_at: &'static str,
     bytes: usize,
 }
@@ -56,7 +56,7 @@ impl LargeRequest {
     }
 }
 
-/// An object as it is, but for the version: who leaves that out overwrites whatever there is.
+/// Fetches an object and removes its resourceVersion, for unconditional updates.
 fn present(rig: &mut Rig, path: &str) -> anyhow::Result<Value> {
     let mut object = rig.cluster.api()?.get(path)?.json()?;
     object["metadata"].as_object_mut().context("no metadata")?.remove("resourceVersion");
@@ -125,7 +125,7 @@ pub(crate) fn a_worker_that_writes_all_it_may_harms_nobody(rig: &mut Rig) -> any
     }
     println!("{written:?}");
     for (what, answers) in &written {
-        // It may, or has to wait, or another of its writes came first.
+        // Each write succeeds, is throttled, or conflicts with another writer.
         let is_expected = |status: &u16| [200, 201, 409, 429].contains(status);
         let is_taken = answers.contains_key(&200) || answers.contains_key(&201);
         ensure!(is_taken && answers.keys().all(is_expected), "{what}: {answers:?}");

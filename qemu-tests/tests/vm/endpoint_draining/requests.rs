@@ -1,11 +1,11 @@
-//! Clients that ask a Service all the time: a new connection for each request, and no second try.
+//! Service clients that open a new connection per request and never retry.
 
 use anyhow::bail;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 
-/// `sent` gets a dot when a request begins, `failed` one when it was not answered as it should have been. It starts no process for a
-/// request, not even to pause: that would take all the time that an emulated machine has.
+/// Client pod. It appends a dot to `sent` for each request and to `failed` for each failure. It never forks, not even to sleep, because
+/// that would saturate an emulated machine.
 const CLIENT: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -34,7 +34,7 @@ spec:
     - ADDRESS
 "#;
 
-/// What became of requests.
+/// Counts of sent and failed requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestStats {
     pub(crate) sent: u64,
@@ -45,7 +45,7 @@ fn pod(machine: u16) -> String {
     format!("client-{}", machine_name(machine))
 }
 
-/// Puts a client on a machine, in place of one that was there.
+/// Creates or replaces the client on a machine.
 pub(crate) fn place(rig: &Rig, machine: u16) -> anyhow::Result<()> {
     let address = ["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"];
     let address = rig.kubectl.run(&address)?;
@@ -56,7 +56,7 @@ pub(crate) fn place(rig: &Rig, machine: u16) -> anyhow::Result<()> {
     rig.kubectl.run(&["wait", "--for=condition=Ready", &name, POD_LIMIT]).map(drop)
 }
 
-/// Waits until the clients of these machines have begun so many more requests each, and gives what became of all that they sent.
+/// Waits until each of these machines' clients has started `count` more requests, and returns the totals.
 pub(crate) fn after(rig: &mut Rig, machines: &[u16], count: u64) -> anyhow::Result<RequestStats> {
     let mut all = RequestStats::default();
     for machine in machines {
@@ -72,7 +72,7 @@ pub(crate) fn after(rig: &mut Rig, machines: &[u16], count: u64) -> anyhow::Resu
 }
 
 fn told(rig: &Rig, machine: u16) -> anyhow::Result<RequestStats> {
-    // What has failed was sent before.
+    // Read the failures first, so that they never exceed the sent count.
     let count = "wc -c < /tmp/failed; wc -c < /tmp/sent";
     let counts = rig.kubectl.run(&["exec", &pod(machine), "--", "sh", "-c", count])?;
     let mut numbers = counts.split_whitespace().map(str::parse);
@@ -82,7 +82,7 @@ fn told(rig: &Rig, machine: u16) -> anyhow::Result<RequestStats> {
     Ok(RequestStats { sent, failed })
 }
 
-/// The last that the clients of these machines said when a request failed.
+/// Returns the clients' last error messages.
 pub(crate) fn errors(rig: &Rig, machines: &[u16]) -> String {
     let of = |machine: &u16| {
         let pod = pod(*machine);

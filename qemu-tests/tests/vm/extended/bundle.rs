@@ -1,4 +1,5 @@
-//! `podium` alone, as in a job of CI without internet: a bundle becomes a cluster, which is frozen with its image, and goes on beside itself.
+//! Offline workflow test with only the `podium` CLI: a bundle is booted, saved as a snapshot with its image, and restored beside the
+//! original.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::layout::Layout;
@@ -10,7 +11,7 @@ use serde_json::Value;
 const IMAGE: &str = "nowhere.invalid/bundled:1";
 const NAMES: [&str; 2] = ["vm-bundle", "vm-bundle-again"];
 
-/// However the test ends, nothing of it runs on.
+/// Stops the test's clusters on drop.
 struct Rigs;
 
 impl Rigs {
@@ -41,7 +42,7 @@ fn succeeds(kubectl: &Tool, pod: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_bundle_becomes_clusters_that_have_its_images() -> anyhow::Result<()> {
+fn bundle_boots_clusters_with_its_images() -> anyhow::Result<()> {
     let (rigs, work) = (Rigs, tempfile::tempdir()?);
     rigs.clear();
     let file = |name: &str| work.path().join(name).display().to_string();

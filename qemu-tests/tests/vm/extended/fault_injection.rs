@@ -1,5 +1,4 @@
-//! The rig does to machines and links what it says. Two machines, each a cluster of its own, so that what one loses does not
-//! hide what the other has.
+//! Tests of machine and link fault injection. Each of the two machines is its own cluster, so that a fault in one cannot affect the other.
 
 use std::net::Ipv4Addr;
 
@@ -91,7 +90,7 @@ fn a_replaced_disk_is_blank(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_rig_does_what_it_says() -> anyhow::Result<()> {
+fn injected_faults_take_effect() -> anyhow::Result<()> {
     let scenarios: [Scenario; 7] = [
         ("machines get the addresses of their leases", machines_get_the_addresses_of_their_leases),
         (

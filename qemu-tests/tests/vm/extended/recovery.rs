@@ -1,5 +1,5 @@
-//! Two of three machines are lost. One command has the third go on, and the two never make a second truth of what they had. Then one
-//! is destroyed, and a blank one gets its vote. Of five machines `podium-e2e node-replacement` shows more.
+//! Quorum recovery test: two of three machines fail, the third is recovered with one command, and the two return without split brain. Then
+//! a blank machine replaces a destroyed voter. `podium-e2e node-replacement` covers five machines.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -38,7 +38,7 @@ fn what_is_known_is_read(rig: &mut Rig) -> anyhow::Result<()> {
         Ok((output.status.success() && warned).then_some(said))
     })?;
     println!("{}", warning.trim());
-    // kubectl would try again for a minute.
+    // kubectl would retry for a minute.
     let refused = rig.create(SURVIVOR, "meanwhile")?;
     let said = String::from_utf8_lossy(&refused.body).into_owned();
     ensure!(refused.status == 503 && said.contains("nothing can be written now"), "{said}");
@@ -51,7 +51,7 @@ fn one_command_makes_it_writable(rig: &mut Rig) -> anyhow::Result<()> {
     let api = rig.cluster.api_of(SURVIVOR)?;
     let survey = api.get(PATH)?.json()?;
     ensure!(survey["missing"] == json!(LOST.map(machine_name)), "{survey}");
-    // Who names only one of them has not read what is missing.
+    // Recovery must name every missing voter.
     let one = format!("{PATH}?{LOST_PARAMETER}={}", machine_name(LOST[0]));
     let refused = api.session()?.request("POST", &one, &Value::Null)?;
     ensure!(refused.status == 400, "{:?}", refused.json());
@@ -64,7 +64,7 @@ fn one_command_makes_it_writable(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Clients write at both from the first moment on. Whatever is acknowledged is in the one cluster that there is.
+/// Clients write to both returning machines from boot. Every acknowledged write must be in the recovered cluster.
 fn the_lost_make_no_second_truth(rig: &mut Rig) -> anyhow::Result<()> {
     for machine in LOST {
         rig.cluster.inject(&Fault::PowerOn(machine))?;
@@ -75,7 +75,7 @@ fn the_lost_make_no_second_truth(rig: &mut Rig) -> anyhow::Result<()> {
         for machine in LOST {
             attempts += 1;
             let name = format!("{}-{attempts}", machine_name(machine));
-            // It may be on its way up, or begin anew.
+            // The node may be starting or restarting.
             if rig.write(machine, &name).unwrap_or(false) {
                 acknowledged.insert(name);
             }
@@ -91,12 +91,12 @@ fn the_lost_make_no_second_truth(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(second.is_empty(), "acknowledged, and not there: {second:?}");
     println!("{} of {attempts} writes were acknowledged, and are there", acknowledged.len());
     for machine in LOST {
-        rig.wait_for_line(machine, &["this machine has no seat in the store any more"])?;
+        rig.wait_for_line(machine, &["this machine is no longer a Raft member"])?;
     }
     rig.wait_for_answers(&ALL)
 }
 
-/// The cluster would wait ten minutes for the one that is lost. An administrator knows better.
+/// Replaces the voter explicitly, instead of waiting ten minutes for automatic replacement.
 fn a_blank_machine_gets_the_vote(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_voters(&ALL)?;
     let (destroyed, begun) = (LOST[1], Instant::now());
@@ -115,7 +115,7 @@ mod native {
     use super::*;
 
     #[test]
-    fn one_of_three_machines_goes_on() -> anyhow::Result<()> {
+    fn cluster_recovers_from_quorum_loss() -> anyhow::Result<()> {
         Rig::boot(&native_options("native-recovery", 3)?)?.run(&SCENARIOS)
     }
 }

@@ -1,4 +1,4 @@
-//! A cluster of three machines is saved while a pod runs, and goes on: where it was, twice side by side, and a day later.
+//! Snapshot test: a three-machine cluster with a running pod is restored in place, twice concurrently, and a day later.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,10 +9,10 @@ use podium_local_cluster::snapshot::LoadOptions;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, frozen};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Machines ask for the time twice a minute, and an emulated one on a busy host takes its time.
+/// Machines poll NTP twice a minute, and emulation adds delay.
 const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 
-/// Thaws the cluster with the pod and reaches both; says how long that took.
+/// Restores the cluster, checks the API and the pod, and prints the duration.
 fn thaw(snapshot: &Snapshot, name: &str) -> anyhow::Result<Rig> {
     let options = LoadOptions { keep_time: false, ..frozen(name)? };
     let started = Instant::now();
@@ -32,7 +32,7 @@ fn thaw(snapshot: &Snapshot, name: &str) -> anyhow::Result<Rig> {
     Ok(rig)
 }
 
-/// A cluster in which a pod remembers something.
+/// Saves a cluster whose pod holds some state.
 fn save() -> anyhow::Result<Snapshot> {
     let options = frozen("vm-snapshot")?;
     let mut rig = Rig::thaw(&options, 3)?;
@@ -51,7 +51,7 @@ fn save() -> anyhow::Result<Snapshot> {
     Ok(snapshot)
 }
 
-/// Each has disks, memory and an API of its own.
+/// Checks that two restored clusters have independent disks, memory and APIs.
 fn side_by_side(one: &mut Rig, other: &mut Rig) -> anyhow::Result<()> {
     ensure!(one.cluster.api_front() != other.cluster.api_front(), "one API for both");
     one.exec(&["sh", "-c", "echo changed >/tmp/word"])?;
@@ -63,7 +63,7 @@ fn side_by_side(one: &mut Rig, other: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a pod on a machine that was thawed a day later says of the time.
+/// Checks a pod's clock in a cluster that is restored a day later.
 fn a_day_later(rig: &mut Rig) -> anyhow::Result<()> {
     let started = Instant::now();
     let clock = |rig: &Rig| -> anyhow::Result<Duration> {
@@ -86,7 +86,7 @@ fn a_day_later(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_saved_cluster_goes_on_as_often_as_wanted() -> anyhow::Result<()> {
+fn cluster_snapshot_restores_repeatedly() -> anyhow::Result<()> {
     let snapshot = save()?;
     let mut one = thaw(&snapshot, "vm-snapshot-one")?;
     let taken =

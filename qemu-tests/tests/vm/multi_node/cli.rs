@@ -1,4 +1,4 @@
-//! `podium` on somebody's laptop: an empty folder, and a home with nothing but a kubeconfig.
+//! Test that the `podium` CLI works with only a kubeconfig, from an empty directory.
 
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +25,7 @@ fn the_command_needs_nothing_but_a_kubeconfig(rig: &mut Rig) -> anyhow::Result<(
     let file = home.path().join(".kube/config");
     let nodes = rig.kubectl.run(&["--kubeconfig", &file.display().to_string(), "get", "nodes"])?;
     ensure!(nodes.contains("n3"), "kubectl does not take what was merged: {nodes}");
-    // From here on the first server that it names is dead.
+    // Make the kubeconfig's first server unreachable.
     let text = std::fs::read_to_string(&file)?;
     ensure!(text.contains(&first.to_string()), "no {first} in the kubeconfig");
     std::fs::write(&file, text.replace(&first.to_string(), "127.0.0.1:1"))?;

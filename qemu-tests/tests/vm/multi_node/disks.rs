@@ -1,4 +1,4 @@
-//! One machine's disk lies, or is full; the others go on, and it comes back.
+//! Disk failure tests: the cluster stays available when one disk is corrupt or full, and that machine recovers.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::disk::flip_bits_where;
@@ -14,7 +14,7 @@ pub(crate) const SCENARIOS: [Scenario; 2] = [
     ("a full disk stops one machine alone, until there is room", a_full_disk_stops_one_alone),
 ];
 
-/// A follower, so that what happens to it is not hidden by an election.
+/// Returns a follower, so that an election does not mask the fault.
 fn follower(rig: &mut Rig) -> anyhow::Result<u16> {
     let leader = rig.leader()?;
     ALL.into_iter().find(|machine| *machine != leader).context("a follower")
@@ -23,23 +23,23 @@ fn follower(rig: &mut Rig) -> anyhow::Result<u16> {
 fn a_flipped_bit_is_repaired(rig: &mut Rig) -> anyhow::Result<()> {
     const MARKER: &str = "a-record-that-rots-on-one-disk";
     rig.wait_for_answers(&ALL)?;
-    // The log is encrypted: the record is known by its length.
+    // The log is encrypted, so the record is identified by its length.
     let filling = "x".repeat(0xb000);
     let object = format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: rot}}\ndata: {{key: {MARKER}, filling: {filling}}}\n"
     );
     rig.kubectl.feed(&["create", "-f", "-"], &object)?;
     let victim = follower(rig)?;
-    // What was committed is on all disks once everybody has read it.
+    // The entry is on all disks once every machine has served a later read.
     read_what_was_written(&mut rig.cluster, &ALL, 1, PATIENCE)?;
     rig.cluster.inject(&Fault::PowerOff(victim))?;
-    // A frame's length and checksum, and that it is an entry of version 3.
+    // Matches a frame's length, any checksum, and the tag of a version 3 entry.
     let is_it = |head: &[u8]| matches!(head, [_, 0xb0..=0xb7, 0, 0, _, _, _, _, 2, 3]);
     let flipped = flip_bits_where(&rig.cluster.machine(victim).disk(), 10, is_it)?;
     ensure!(flipped > 0, "the record is not on {}'s disk", machine_name(victim));
     rig.cluster.inject(&Fault::PowerOn(victim))?;
-    rig.wait_for_line(victim, &["damaged; following without a vote"])?;
-    rig.wait_for_line(victim, &["the log is whole again"])?;
+    rig.wait_for_line(victim, &["damaged; replicating without voting"])?;
+    rig.wait_for_line(victim, &["the log is repaired"])?;
     rig.wait_for_answers(&ALL)?;
     let kubectl = rig.kubectl_of(victim)?;
     let read = kubectl.run(&["get", "configmap", "rot", "-o", "jsonpath={.data.key}"])?;
@@ -47,8 +47,7 @@ fn a_flipped_bit_is_repaired(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "configmap", "rot"]).map(|_| ())
 }
 
-/// A pod on a node, for a shell that fills the node's disk without writing: blocks are taken, not filled. As a part of
-/// the system the pod is not evicted for that.
+/// A pod that fills its node's disk with fallocate. Its system priority exempts it from eviction.
 fn filler(machine: u16) -> String {
     let node = machine_name(machine);
     format!(
@@ -85,7 +84,7 @@ fn a_full_disk_stops_one_alone(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(full.split_whitespace().nth(3) == Some("0"), "the disk is not full: {full}");
     read_what_was_written(&mut rig.cluster, &others, 50, PATIENCE)
         .context("the others do not go on")?;
-    // Its own API may not answer now; a shell that runs does.
+    // The machine's own API server may be unavailable now, but a running shell still works.
     rig.until("room again", |rig| {
         let empty = ["exec", "filler", "--", "sh", "-c", "rm -f /fill/*"];
         Ok(rig.kubectl.run(&empty).ok())

@@ -1,4 +1,4 @@
-//! The machine that runs Redis is lost: its power, or its links. Redis is somewhere else soon, and never twice.
+//! Pod failover tests: after power loss or a partition, Redis is rescheduled promptly and never has two Ready replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,14 +20,14 @@ pub(crate) const SCENARIOS: [Scenario; 3] = [
     ("a drain moves Redis under a reader", a_drain_moves_redis),
 ];
 
-/// The issue's bound, for emulated machines.
+/// The longest allowed outage, sized for emulated machines.
 const AWAY_MAX: Duration = Duration::from_secs(60);
 
-/// Redis's list of pods.
+/// API path that lists the Redis pods.
 const PODS: &str = "/api/v1/namespaces/default/pods?labelSelector=app%3Dredis";
 
-/// 50 requests a second, by the clock, until there is `/tmp/stop`; then how many were answered, and how many were sent. Each
-/// connection is for a hundred of them. Who does not hear that the server is gone gives up after five seconds, as programs do.
+/// Sends 50 requests per second until `/tmp/stop` exists, then prints the answered and sent counts. Each connection carries a hundred
+/// requests and times out after five seconds.
 const READER: &str = r#"
 cd /tmp
 : > sent
@@ -46,7 +46,7 @@ done | grep -c PONG
 wc -c < sent
 "#;
 
-/// Looks all the time how many replicas of Redis are Ready.
+/// Background poller of the number of Ready Redis replicas.
 struct Watch {
     stop: Arc<AtomicBool>,
     most: Arc<AtomicUsize>,
@@ -59,7 +59,7 @@ impl Watch {
         let (stopped, seen) = (Arc::clone(&stop), Arc::clone(&most));
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                // While machines come and go, some questions are not answered.
+                // Some requests fail while machines are down.
                 if let Ok(list) = api.get(PODS).and_then(|answer| answer.json()) {
                     let items = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
                     let ready = items.iter().filter(|pod| is_ready(pod)).count();
@@ -81,7 +81,7 @@ impl Watch {
     }
 }
 
-/// Puts the client on a machine that is not about to be lost, and returns the one that is.
+/// Moves the client off the Redis machine, and returns that machine.
 fn prepare(rig: &mut Rig) -> anyhow::Result<u16> {
     rig.wait_for_answers(&ALL)?;
     let lost = redis_machine(rig)?;
@@ -100,7 +100,7 @@ fn loses(rig: &mut Rig, lose: &Fault, back: &Fault, lost: u16) -> anyhow::Result
     let watch = Watch::start(rig.cluster.api()?);
     rig.cluster.inject(lose)?;
     let away = Instant::now();
-    // Before the cluster knows, the old replica is still the Service's; an answer can only come from a new one.
+    // The Service keeps the old endpoint until the failure is detected, but only a new replica can respond.
     let survivor = rig.wait_for_redis("redis-master", AWAY_MAX);
     println!(
         "{} lost; Redis answers after {:.1}s",
@@ -117,7 +117,7 @@ fn loses(rig: &mut Rig, lose: &Fault, back: &Fault, lost: u16) -> anyhow::Result
     Ok(())
 }
 
-/// Where a replica is that is not on `lost`.
+/// Returns the machine of a Ready replica other than `lost`.
 fn redis_machine_but(rig: &mut Rig, lost: u16) -> anyhow::Result<u16> {
     for pod in rig.list(PODS)? {
         let name = pod.pointer("/metadata/name").and_then(|it| it.as_str()).unwrap_or_default();
@@ -140,7 +140,7 @@ fn redis_survives_a_cut_link(rig: &mut Rig) -> anyhow::Result<()> {
     loses(rig, &Fault::Link(cut), &Fault::Link(heal), lost)
 }
 
-/// The example's one replica is away while it moves; what is shown is that it moves, and how many requests that costs.
+/// The single replica is unavailable while it moves. The test checks that it moves, and reports the failed requests.
 fn a_drain_moves_redis(rig: &mut Rig) -> anyhow::Result<()> {
     let drained = prepare(rig)?;
     rig.exec(&["rm", "-f", "/tmp/sent", "/tmp/stop"])?;

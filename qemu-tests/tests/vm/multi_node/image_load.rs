@@ -1,4 +1,4 @@
-//! What comes to machines, and to people, without a registry.
+//! Test of `podium load`, which distributes container images without a registry.
 
 use anyhow::ensure;
 use podium_local_cluster::registry::content;

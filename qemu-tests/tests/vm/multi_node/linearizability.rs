@@ -1,4 +1,4 @@
-//! What clients are told stays true while leaders die.
+//! Tests that the API stays linearizable during leader failures.
 
 use std::time::Duration;
 
@@ -28,8 +28,7 @@ fn five_leaders_die(rig: &mut Rig) -> anyhow::Result<()> {
     for kill in 0..KILLS {
         clients.wait_for_writes(WRITES_BEFORE, PATIENCE)?;
         let leader = rig.leader()?;
-        // In turn: its power goes between two instants of whatever it does; it stands still and comes back believing that it
-        // leads; it is cut off, and both halves have clients.
+        // Cycle through power loss, a pause after which the old leader is stale, and a partition with clients on both sides.
         let (fault, back) = match kill % 3 {
             0 => (Fault::PowerOff(leader), Fault::PowerOn(leader)),
             1 => (Fault::Pause(leader), Fault::Resume(leader)),
@@ -54,7 +53,7 @@ fn five_leaders_die(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn what_one_wrote_the_others_read(rig: &mut Rig) -> anyhow::Result<()> {
-    // Leaders change on the way: each time by a pause that is longer than an election.
+    // Force leader changes with pauses that are longer than an election.
     let rounds = ROUNDS / 4;
     for part in 0..4 {
         if part > 0 {

@@ -1,4 +1,4 @@
-//! Pods on different nodes reach each other, by name and by address, over an encrypted network with the right MTU.
+//! Cross-node pod network tests: DNS, Services, MTU and encryption.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{LinkEnd, machine_name};
@@ -37,7 +37,7 @@ spec:
     )
 }
 
-/// A pod with a shell on a node, and in its network if `host`.
+/// Builds a shell pod on a node, with `hostNetwork` if `host` is set.
 fn shell(name: &str, machine: u16, host: bool) -> String {
     let node = machine_name(machine);
     format!(
@@ -161,7 +161,7 @@ fn nothing_is_seen_in_clear(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(!between.frames().is_empty(), "the pods' traffic did not cross the switch");
     let seen = between.with(MARKER.as_bytes());
     ensure!(seen.is_empty(), "{} frames show the marker: {:?}", seen.len(), seen.first());
-    // And the capture would have seen it: what leaves the cluster leaves in clear.
+    // Positive control: traffic that leaves the cluster is unencrypted, and the capture sees it.
     rig.exec(&["sh", "-c", &format!("nslookup {MARKER}.example.org 10.77.0.1 || true")])?;
     ensure!(!everywhere.with(MARKER.as_bytes()).is_empty(), "the capture sees nothing in clear");
     Ok(())

@@ -1,4 +1,4 @@
-//! What machines have from each other.
+//! Tests of peer-to-peer image pulls and cluster-wide node metrics.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::registry::content;

@@ -1,5 +1,4 @@
-//! All machines lose their power in one instant, and what they knew is there when they are back, whatever their clocks and
-//! addresses are then.
+//! Whole-cluster power loss tests: all data survives, even if clocks or addresses change.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
@@ -14,7 +13,7 @@ pub(crate) const SCENARIOS: [Scenario; 3] = [
     ("machines with other addresses find each other", addresses_may_change),
 ];
 
-/// What must be the same afterwards.
+/// State that must survive the power loss.
 #[derive(Debug, PartialEq, Eq)]
 struct Baseline {
     service: Value,
@@ -42,13 +41,13 @@ impl Baseline {
     }
 }
 
-/// Cuts all power under a writer, does `change`, and switches everything on again.
+/// Cuts all power under write load, applies `change`, and powers on again.
 fn off_and_on(
     rig: &mut Rig,
     change: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     rig.wait_for_answers(&ALL)?;
-    // It has no controller: a machine that was taken for dead has taken it along.
+    // The client pod has no controller, so it is gone if its node was declared dead.
     if rig.machine_of("client").is_err() {
         rig.apply(CLIENT)?;
     }
@@ -69,7 +68,7 @@ fn off_and_on(
     Ok(())
 }
 
-/// The revision of a write that was acknowledged just now.
+/// Performs a write and returns its revision.
 fn write(rig: &mut Rig) -> anyhow::Result<u64> {
     let object = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: last}\ndata: {key: value}\n";
     rig.kubectl.run(&["delete", "configmap", "last", "--ignore-not-found"])?;
@@ -92,7 +91,7 @@ fn nothing_is_lost(rig: &mut Rig) -> anyhow::Result<()> {
 fn clocks_may_be_wrong(rig: &mut Rig) -> anyhow::Result<()> {
     let ahead = in_thirty_days()?;
     off_and_on(rig, |rig| {
-        // Nobody puts them right.
+        // Disable NTP, so that the clocks stay wrong.
         rig.cluster.inject(&Fault::Time(None))?;
         for machine in ALL {
             rig.cluster.inject(&Fault::Clock(machine, Some(ahead.clone())))?;
@@ -102,7 +101,7 @@ fn clocks_may_be_wrong(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_line(1, &["clock", "build"]).map(|_| ())
 }
 
-/// And the clocks are right again, which is as much of a jump.
+/// Also restores the clocks, which is another large jump.
 fn addresses_may_change(rig: &mut Rig) -> anyhow::Result<()> {
     off_and_on(rig, |rig| {
         rig.cluster.inject(&Fault::Readdress)?;
@@ -114,7 +113,7 @@ fn addresses_may_change(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As QEMU's `-rtc base=` takes it.
+/// Returns the date in thirty days, formatted for QEMU's `-rtc base=`.
 fn in_thirty_days() -> anyhow::Result<String> {
     let mut date = std::process::Command::new("date");
     date.args(["--utc", "--date=30 days", "+%Y-%m-%dT%H:%M:%S"]);

@@ -1,4 +1,4 @@
-//! What machines tell of themselves: metrics to who asks, and logs to who wants them.
+//! Tests of Prometheus metrics endpoints and syslog export.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, project};
@@ -6,7 +6,7 @@ use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, project};
 pub(crate) const SCENARIOS: [Scenario; 1] =
     [("metrics are scraped and logs are shipped", metrics_are_scraped_and_logs_are_shipped)];
 
-/// A receiver of syslog behind a Service, which is wanted before it is there. It says a word itself.
+/// A syslog receiver behind a Service, configured as the export target before it exists. It also logs a line itself.
 const SINK: &str = "
 apiVersion: podium.dev/v1
 kind: TelemetryExport
@@ -71,7 +71,7 @@ fn metrics_are_scraped_and_logs_are_shipped(rig: &mut Rig) -> anyhow::Result<()>
     rig.kubectl.feed(&["delete", "--wait=false", "-f", "-"], SINK).map(drop)
 }
 
-/// Asks as the Prometheus of the example does. Each of these has to have a sample that is not 0.
+/// Scrapes as the example's Prometheus ServiceAccount. Each prefix must have a non-zero sample.
 fn scrape(rig: &Rig, path: &str, beginnings: &[&str]) -> anyhow::Result<()> {
     let prometheus = "--as=system:serviceaccount:monitoring:prometheus";
     let text = rig.kubectl.run(&["get", "--raw", path, prometheus])?;

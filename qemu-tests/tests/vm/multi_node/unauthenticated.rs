@@ -1,6 +1,6 @@
-//! Who has no certificate and no token: connections that say nothing, bytes that mean nothing, requests that are large or never end.
+//! Tests that unauthenticated clients cannot deny service with idle connections, random bytes, or large or slow requests.
 //!
-//! All of it goes to machines of this rig, over the loopback, and has an end in time and number.
+//! All traffic goes to the test's own machines over loopback, and is bounded in time and volume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read as _, Write as _};
@@ -18,22 +18,21 @@ use super::ALL;
 pub(crate) const SCENARIOS: [Scenario; 1] =
     [("strangers cost others time, and nothing else", strangers_cost_others_time_and_nothing_else)];
 
-/// Connections that a stranger holds open at each port, without a word: more than an address may have there. Those above are closed
-/// by the machine, and cost only the rig, whose switch looks at each of them for every frame.
+/// Idle connections per port, just above the per-address limit. More would only slow the test's switch, which scans them for every frame.
 const SILENT: usize = 30;
-/// Requests that a stranger has begun and does not end.
+/// Number of concurrent unfinished requests.
 const SLOW: usize = 20;
-/// How often a second a stranger comes again: the rig's switch has other things to do, too.
+/// Pause between attempts, to avoid saturating the switch.
 const PAUSE: Duration = Duration::from_millis(20);
-/// What a large request holds.
+/// Body size of a large request.
 const BODY_BYTES: usize = 2_900_000;
-/// How each of their requests begins.
+/// Common prefix of the requests.
 const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nHost: localhost\r\n\
     Content-Type: application/json\r\n";
-/// No answer is waited for longer.
+/// Request timeout.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// One who sends until the time has come, and how often it did.
+/// A thread that sends until the deadline and returns its count.
 type UnauthenticatedClient = JoinHandle<anyhow::Result<usize>>;
 
 fn strangers_cost_others_time_and_nothing_else(rig: &mut Rig) -> anyhow::Result<()> {
@@ -43,12 +42,12 @@ fn strangers_cost_others_time_and_nothing_else(rig: &mut Rig) -> anyhow::Result<
         *sent.entry(what).or_default() += by_one;
     }
     println!("{sent:?}");
-    // Who is slow may lose its place at one machine each time, not at all of them.
+    // A slow client may always be displaced at one machine, but not at all of them.
     ensure!(sent.values().all(|count| *count > 0), "nobody has come so far: {sent:?}");
     Ok(())
 }
 
-/// Four at each machine.
+/// Starts four kinds of client for each machine.
 fn start(
     rig: &mut Rig,
     until: Instant,
@@ -70,7 +69,7 @@ fn start(
     Ok(strangers)
 }
 
-/// Holds connections without a word; what is closed is opened again.
+/// Keeps opening and holding idle connections.
 fn hold(ports: &[SocketAddr], until: Instant) -> usize {
     let (mut sent, mut held) = (0, VecDeque::new());
     while Instant::now() < until {
@@ -88,7 +87,7 @@ fn hold(ports: &[SocketAddr], until: Instant) -> usize {
     sent
 }
 
-/// Sends bytes that mean nothing, some of them after the first bytes of a TLS handshake.
+/// Sends random bytes, sometimes after a TLS handshake record header.
 fn babble(ports: &[SocketAddr], until: Instant) -> anyhow::Result<usize> {
     let (mut sent, mut bytes) = (0, [0; 4096]);
     while Instant::now() < until {
@@ -100,7 +99,7 @@ fn babble(ports: &[SocketAddr], until: Instant) -> anyhow::Result<usize> {
             }
             let Ok(mut stream) = TcpStream::connect_timeout(port, LIMIT) else { continue };
             stream.set_read_timeout(Some(LIMIT))?;
-            // Whether it is read, refused or cut off is the machine's affair.
+            // The server may read, reject or close the connection.
             let _ = stream.write_all(&bytes).and_then(|()| stream.read(&mut [0; 64]));
             sent += 1;
         }
@@ -109,7 +108,7 @@ fn babble(ports: &[SocketAddr], until: Instant) -> anyhow::Result<usize> {
     Ok(sent)
 }
 
-/// Asks for objects to be made that are as large as they may be.
+/// Sends create requests of nearly the maximum size.
 fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
     let mut request = format!("{POST}Content-Length: {BODY_BYTES}\r\n\r\n").into_bytes();
     request.resize(request.len() + BODY_BYTES, b' ');
@@ -119,7 +118,7 @@ fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
             session.say(&request)?;
             session.answer()
         });
-        // Closed in the middle of the body, or refused at once: both are right.
+        // The server may close the connection mid-body or reject the request immediately.
         if let Ok(answer) = answer {
             ensure!([401, 429].contains(&answer.status), "a stranger is answered {answer:?}");
         }
@@ -129,7 +128,7 @@ fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
     Ok(sent)
 }
 
-/// Begins requests whose heads never end; one that is cut off is begun again.
+/// Sends endless request headers, and reconnects when disconnected.
 fn ask_slowly(server: &HttpsClient, until: Instant) -> usize {
     let (mut sent, mut begun) = (0, VecDeque::new());
     while Instant::now() < until {

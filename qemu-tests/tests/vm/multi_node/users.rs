@@ -1,4 +1,4 @@
-//! People with a certificate of their own: let in at every machine, and out at every machine.
+//! Tests that a user's client certificate is accepted, and later revoked, at every API server.
 
 use anyhow::{Context as _, ensure};
 use podium_client::credentials::NewKey;
@@ -46,7 +46,7 @@ fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<
     let codes = |path: &str| -> anyhow::Result<Vec<u16>> {
         all.iter().map(|api| Ok(api.get(path)?.status)).collect()
     };
-    // What one machine has written, the others have a moment later.
+    // The other machines apply a write shortly after it commits.
     rig.until("anna reads pods everywhere", |_| Ok((codes(PODS)? == [200; 3]).then_some(())))?;
     ensure!(codes("/api/v1/nodes")? == [403; 3], "anna sees nodes");
     let watch = all[1].session()?.watch(&format!("{PODS}?watch=1&resourceVersion=0"))?;

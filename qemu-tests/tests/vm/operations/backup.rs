@@ -1,4 +1,4 @@
-//! A backup into one file, and what is said of one that fails. That it comes back, the story `backup` of `podium-e2e operations` shows.
+//! Tests of backup to a file and of backup failure reporting. `podium-e2e operations` tests restore.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};
@@ -43,7 +43,7 @@ metadata: {name: cluster}
 spec: {s3: {endpoint: 'https://s3.example', bucket: backups, secretName: forgotten}}
 ";
 
-/// The files of the key, which the cluster has afterwards, and of a backup.
+/// Installs a backup key, and returns the paths of the key file and the backup file.
 fn files(rig: &Rig) -> anyhow::Result<[String; 2]> {
     let files = ["backup.key", "one.backup"]
         .map(|it| rig.cluster.layout().cluster().join(it).display().to_string());

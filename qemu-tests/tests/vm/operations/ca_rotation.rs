@@ -1,4 +1,4 @@
-//! Another authority and another administrator's key, each by one command.
+//! Tests of CA rotation and admin key rotation.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn another_administrator(rig: &mut Rig) -> anyhow::Result<()> {
     let watch = session.watch("/api/v1/namespaces?watch=1&fieldSelector=metadata.name%3Dnone")?;
     let mut watch = watch.map_err(|code| anyhow::anyhow!("no watch: {code}"))?;
     rig.podium(&["rotate", "admin"])?;
-    // The machine goes on with the config that names the old key.
+    // Restore the machine config with the old key, which the machine keeps using.
     std::fs::write(&file, config)?;
     let waited = std::time::Instant::now();
     let event = watch.next_event().ok().flatten();

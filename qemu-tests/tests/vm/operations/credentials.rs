@@ -1,4 +1,4 @@
-//! Tokens, and which images a pod may use. That machines come and stay out by tokens is a story of `podium-e2e operations`.
+//! Tests of join token commands, image signatures and pull secrets. `podium-e2e operations` tests joining with tokens.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::cluster::GATEWAY;
@@ -12,7 +12,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ("images need their signature and their login", images_need_their_signature_and_their_login),
 ];
 
-/// How a token stands, and how many machines it is for.
+/// Returns a token's state and remaining uses.
 fn standing(rig: &Rig, name: &str) -> anyhow::Result<Value> {
     let list: Value = serde_json::from_str(&rig.podium(&["token", "list", "--output", "json"])?)?;
     let token = list["tokens"].as_array().into_iter().flatten().find(|it| it["name"] == name);
@@ -37,7 +37,7 @@ fn tokens_are_made_listed_revoked_and_renewed(rig: &mut Rig) -> anyhow::Result<(
     rig.kubectl.run(&["delete", "jointoken", "rack"]).map(drop)
 }
 
-/// A pod that ends at once.
+/// Builds a pod that exits immediately.
 fn pod(name: &str, image: &str, policy: &str, secrets: &str) -> String {
     format!(
         "---
@@ -52,7 +52,7 @@ spec:
     )
 }
 
-/// Waits until the pod's status has these words.
+/// Waits until the pod's status contains `words`.
 fn says(rig: &mut Rig, name: &str, words: &str) -> anyhow::Result<()> {
     rig.until(&format!("pod {name} to say {words:?}"), |rig| {
         let status = rig.field("default", &format!("pod/{name}"), ".status")?;
@@ -61,7 +61,7 @@ fn says(rig: &mut Rig, name: &str, words: &str) -> anyhow::Result<()> {
     })
 }
 
-/// The rig's registry asks for no password. But the node cannot know that of one that it has shown a login.
+/// The local registry needs no password, but the node must treat an image pulled with credentials as private.
 fn images_need_their_signature_and_their_login(rig: &mut Rig) -> anyhow::Result<()> {
     let (key, cache) = (KeyPair::generate()?, rig.cluster.layout().cache());
     let registry = rig.cluster.registry().context("the rig has a registry")?;

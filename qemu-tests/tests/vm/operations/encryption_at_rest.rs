@@ -1,4 +1,4 @@
-//! The store's files are encrypted, and their key changes.
+//! Test of store encryption at rest and its key rotation.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario};
@@ -18,7 +18,7 @@ fn the_store_has_a_key_from_its_start_and_another_by_one_command(
     let before = key(rig)?;
     ensure!(before["number"].as_u64() >= Some(1) && before["sealed"] == false, "{before}");
     let said = rig.podium(&["rotate", "store-keys"])?;
-    ensure!(said.contains("who has its disk has the key"), "{said}");
+    ensure!(said.contains("anyone with the disk can read the key"), "{said}");
     let after = key(rig)?;
     let is_newer = after["number"].as_u64() > before["number"].as_u64();
     ensure!(is_newer && after["rotating"] == false, "{after}");

@@ -70,14 +70,14 @@ spec:
   - {name: release, hostPath: {path: /etc/podium-release, type: File}}
 ";
 
-/// A script in the pod of [`MOUNTS`] and what it must print.
+/// Runs a script in the [`MOUNTS`] pod and checks its output.
 fn see(rig: &Rig, script: &str, expected: &str) -> anyhow::Result<()> {
     let seen = shell(rig, "mounts", "shell", script)?;
     ensure!(seen == expected, "{script}: {seen:?}, not {expected:?}");
     Ok(())
 }
 
-/// A command in the pod of [`MOUNTS`] that must fail with these words.
+/// Checks that a command in the [`MOUNTS`] pod fails with this message.
 fn refused(rig: &Rig, command: &str, words: &str) -> anyhow::Result<()> {
     let seen = shell(rig, "mounts", "shell", &format!("({command}) 2>&1 && echo done || true"))?;
     ensure!(seen.contains(words) && !seen.ends_with("done\n"), "{command}: {seen:?}");
@@ -111,7 +111,7 @@ fn each_mount_is_of_its_kind(rig: &mut Rig) -> anyhow::Result<()> {
         ("/memory", "tmpfs", "size=1024k"),
         ("/settings", "ext4", "ro"),
         ("/etc/one.conf", "ext4", "ro"),
-        // Never on a disk.
+        // Secrets are never written to disk.
         ("/password", "tmpfs", "ro"),
         ("/all", "tmpfs", "ro"),
         ("/about", "ext4", "ro"),
@@ -154,7 +154,7 @@ fn what_must_not_be_written_or_read_cannot_be(rig: &mut Rig) -> anyhow::Result<(
     refused(rig, "mkdir /sys/fs/cgroup/mine", "Read-only file system")?;
     refused(rig, "dd if=/dev/zero of=/memory/large bs=64k count=32", "No space left on device")?;
     refused(rig, "mount -t tmpfs none /disk", "ermi")?;
-    // A container may make device nodes, as under containerd, and use none of them.
+    // As under containerd, a container can create device nodes but not open them.
     refused(rig, "mknod /disk/node b 254 0; head -c 1 /disk/node", "ermi")?;
     see(
         rig,
@@ -175,7 +175,7 @@ fn a_changed_config_map_changes_its_files_in_place(rig: &mut Rig) -> anyhow::Res
         )?;
         Ok((seen == "greengreena = 2here").then_some(()))
     })?;
-    // A subPath is the file as it was when the container started, in Kubernetes as here.
+    // As in Kubernetes, a subPath mount does not receive updates.
     see(rig, "cat /etc/one.conf", "a = 1")?;
     let path = "jsonpath={.status.containerStatuses[*].restartCount}";
     let restarts = rig.kubectl.run(&["get", "pod", "mounts", "-o", path])?;
@@ -191,7 +191,7 @@ fn a_changed_label_changes_its_file(rig: &mut Rig) -> anyhow::Result<()> {
     })
 }
 
-/// A pod that writes more than it said it would.
+/// A pod that exceeds its emptyDir size limit.
 const GREEDY: &str = "
 apiVersion: v1
 kind: Pod
@@ -256,7 +256,7 @@ fn what_is_open_and_writable_is_documented(rig: &mut Rig) -> anyhow::Result<()> 
         let [protocol, _, _, address, ..] = words[..] else { continue };
         let port = format!("{protocol} {address}");
         println!("open: {port}");
-        // The web server of the pod that looks.
+        // The test pod's own web server.
         let known = port.ends_with(":8081") || ports.contains(&port);
         ensure!(known, "{port} is open, and docs/security.md does not say why");
     }

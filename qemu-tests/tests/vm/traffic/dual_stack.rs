@@ -1,4 +1,4 @@
-//! The cluster gets IPv6 while it runs, and keeps it for the scenarios that follow.
+//! Dual-stack tests: IPv6 is enabled in a running cluster, and stays enabled for later scenarios.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, client_on};
@@ -38,7 +38,7 @@ metadata: {name: six, namespace: families}
 spec: {selector: {app: web}, ports: [{port: 80}], ipFamilies: [IPv6]}
 ";
 
-/// The words at `path` of an object.
+/// Returns the space-separated values at an object's JSONPath.
 fn words(rig: &Rig, namespace: &str, object: &str, path: &str) -> anyhow::Result<Vec<String>> {
     Ok(rig.field(namespace, object, path)?.split_whitespace().map(str::to_owned).collect())
 }
@@ -91,7 +91,7 @@ fn pods_and_services_have_both_families(rig: &mut Rig) -> anyhow::Result<()> {
         ensure!(answers.lines().eq([pod.join(",").as_str(); 5]), "{hosts} answer {answers:?}");
         Ok(Some(()))
     })?;
-    // Pieces of a large packet, the API of the other machine, and both records of a name.
+    // Test a fragmented ping, the other node's API, and both the A and AAAA records.
     let script = format!(
         "ping -c 1 -W 20 -s 4000 {} && nc -w 10 {} 6443 </dev/null && nslookup both.families.svc.cluster.local",
         pod[1], node[1]

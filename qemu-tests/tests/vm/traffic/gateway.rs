@@ -1,4 +1,4 @@
-//! An Ingress and a Gateway, as those outside see them, and the process that serves them.
+//! Tests of Ingress and Gateway API routing from outside the cluster, and of the gateway's process isolation.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, SHOP, Scenario, http_get};

@@ -1,4 +1,4 @@
-//! Addresses of a pool, as those outside see them.
+//! Tests of LoadBalancer addresses from an AddressPool, from outside the cluster.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,7 +11,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
 const API: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 
-/// A server on n2 that says who asks, and a neighbour of n2 on its Ethernet.
+/// A server on n2 that returns the client address, and a host-network pod on the same LAN.
 const MANIFESTS: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -86,7 +86,7 @@ fn the_service_is_reached(rig: &mut Rig) -> anyhow::Result<()> {
     for (index, address) in ["10.77.0.201", "fd77::200"].into_iter().take(families).enumerate() {
         let given = &service["status"]["loadBalancer"]["ingress"][index]["ip"];
         ensure!(given == address, "the Service has {}", service["status"]);
-        // n2 answers for the address, and has a port 6443 of its own.
+        // n2 announces the address, but must not expose its own port 6443 on it.
         let script = format!(
             "nc -w 1 {address} 6443 </dev/null && echo reached; ip neigh | grep '^{address} .*lladdr'"
         );

@@ -1,5 +1,5 @@
-//! NetworkPolicies between pods of two machines. What each rule means is tried in namespaces (`podium-network-policy-rules`); here, that the way from
-//! the API to both kernels is whole.
+//! End-to-end NetworkPolicy test across two nodes, from the API to both kernels. Rule semantics are tested in
+//! `podium-network-policy-rules`.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, project};
@@ -7,7 +7,7 @@ use podium_qemu_tests::scenario::{Rig, Scenario, project};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[("network policies keep pods apart, from their first packet", policies_keep_pods_apart)];
 
-/// The first thing that `web` does is to try another machine's API, which no policy allows it.
+/// Test pods. At startup, `web` tries to connect to another node's API, which no policy allows.
 const PODS: &str = "
 apiVersion: v1
 kind: Pod
@@ -45,7 +45,7 @@ spec: {selector: {app: db}, ports: [{port: 8080}]}
 
 const ROSTERS: &str = "/apis/podium.dev/v1/podrosters";
 
-/// How many of these hosts a pod reaches at the port of `db`, within so many seconds.
+/// Counts the hosts that a pod can reach on the port of `db` within the timeout.
 fn reaches(
     rig: &Rig,
     (namespace, pod): (&str, &str),

@@ -1,4 +1,4 @@
-//! One Service with every way to it. Its two pods are on n2; n1 has the client, and no endpoint.
+//! Tests of every access path to one Service. Both endpoints are on n2, and the client is on n1.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +89,7 @@ fn answering(rig: &Rig, host: &str) -> anyhow::Result<BTreeSet<String>> {
     Ok(said.lines().filter_map(|line| Some(line.split_once(' ')?.0.to_owned())).collect())
 }
 
-/// By the external address: a pod gets there although its node has no endpoint.
+/// Tests session affinity through the external IP, which a pod can reach even without a local endpoint.
 fn clients_stay_until_that_is_switched_off(rig: &mut Rig) -> anyhow::Result<()> {
     let pods =
         rig.until("an answer at the external address", |rig| answering(rig, EXTERNAL).map(Some))?;
@@ -116,7 +116,7 @@ fn the_node_has_its_ports(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn the_path_is_told(rig: &mut Rig) -> anyhow::Result<()> {
     let said = rig.podium(&["path", "client", "web.ways:http"])?;
-    ensure!(said.contains("2 of 2") && said.contains("Nothing is in the way"), "{said}");
+    ensure!(said.contains("2 of 2") && said.contains("Nothing blocks this path"), "{said}");
     ensure!(
         rig.podium(&["path", "client", "web.ways:81"]).is_err(),
         "a port that it has not is no trouble"

@@ -1,4 +1,4 @@
-//! Claims as users of kubectl know them, of the default class.
+//! PersistentVolumeClaim lifecycle tests with the default StorageClass.
 
 use std::process::Command;
 
@@ -24,7 +24,7 @@ metadata: {name: hopeless, namespace: claims-why}
 spec: {accessModes: [ReadWriteOnce], storageClassName: none-such, resources: {requests: {storage: 16Mi}}}
 ";
 
-/// The pod adds a line to a file of each volume whenever it starts, and is ready then.
+/// A StatefulSet whose pod appends a line to each volume at startup.
 const DATABASE: &str = "
 apiVersion: v1
 kind: Namespace
@@ -92,7 +92,7 @@ fn a_name_finds_its_bytes_and_claims_go_with_their_owners(rig: &mut Rig) -> anyh
     rig.kubectl.run(&["delete", "namespace", "claims", "--wait=false"]).map(drop)
 }
 
-/// What the pod has found in its volumes.
+/// Returns the volume contents that the pod logged at startup.
 fn first_words(rig: &mut Rig) -> anyhow::Result<String> {
     rig.until("db-0 to tell what it has found", |rig| {
         let log = rig.kubectl_in("claims", &["logs", "db-0"])?;

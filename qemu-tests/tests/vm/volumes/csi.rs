@@ -1,4 +1,5 @@
-//! What drivers of volumes need of the machine. The protocol is shown by the agent's tests, and a whole driver by `podium-e2e volumes`.
+//! Tests of the host paths and mount propagation that CSI node plugins need. The agent's tests cover the protocol, and `podium-e2e volumes`
+//! a complete driver.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario};
@@ -15,8 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// A pod with the volumes of the field's node plugins, which mounts a file system as those do; one that has that by a claim;
-/// and one whose driver nobody runs.
+/// A pod with the host mounts of a typical CSI node plugin, and a pod whose driver is not installed.
 const PODS: &str = "
 apiVersion: v1
 kind: Namespace
@@ -98,7 +98,7 @@ fn kubectl(rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
 fn a_driver_finds_the_paths_that_its_manifest_names(rig: &mut Rig) -> anyhow::Result<()> {
     rig.until("the pods", |rig| rig.apply(PODS).map(Some))?;
     rig.wait_for_pods("csi", &["driver"])?;
-    // Only in the machine's own /dev do disks appear that are attached later.
+    // Disks that are attached later appear only in the machine's own /dev.
     let script = "test -d /var/lib/kubelet/pods; test -c /dev/null; test -d /sys/block; \
         awk '$2 == \"/dev\" {kind = $3} END {print kind}' /proc/mounts";
     let kind = rig.strict_shell("csi", "driver", script)?;

@@ -1,4 +1,4 @@
-//! The class `local`: sizes that hold, growing, snapshots, devices, and files that go with their claims.
+//! Tests of the `local` StorageClass: size limits, expansion, snapshots, block mode and deletion.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario};
@@ -10,7 +10,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ("local_files_go_with_their_claims", local_files_go_with_their_claims),
 ];
 
-/// Three claims of the default class, a pod without rights that writes to one of them for ever, and one that sees their files.
+/// A namespace with three PVCs of the default StorageClass.
 const STAGE: &str = r"
 apiVersion: v1
 kind: Namespace
@@ -93,7 +93,7 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: restored}}]
 ";
 
-/// Any scenario may be the first.
+/// Creates the shared objects if needed, because any scenario may run first.
 fn stage(rig: &mut Rig) -> anyhow::Result<()> {
     if rig.kubectl_in("local", &["get", "pod", "writer"]).is_ok() {
         return Ok(());
@@ -119,7 +119,7 @@ fn a_local_volume_grows_under_load(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl_in("local", &["patch", "pvc/data", "pvc/raw", "-p", more])?;
     let grown = "--for=jsonpath={.status.capacity.storage}=320Mi";
     rig.kubectl_in("local", &["wait", grown, "pvc/data", "pvc/raw", POD_LIMIT])?;
-    // The pod ends at the first write that fails.
+    // The writer pod exits on its first failed write.
     let script = "fallocate -l 250M /data/large; rm /data/large; rm /data/rounds
         until test -s /data/rounds; do sleep 0.1; done; blockdev --getsize64 /dev/raw";
     let said = rig.strict_shell("local", "writer", script)?;

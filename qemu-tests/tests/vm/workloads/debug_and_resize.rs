@@ -1,4 +1,4 @@
-//! What people do to a pod that runs: debug it and its node, resize it, delete it and read its log.
+//! Tests of `kubectl debug` for pods and nodes, in-place pod resize, and logs of deleted pods.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::Rig;
@@ -8,7 +8,7 @@ use super::type_in;
 
 const TOOLS: &str = "--image=busybox --image-pull-policy=IfNotPresent --profile=general";
 
-/// Types a line into the shell that `kubectl debug` gives.
+/// Runs a line in a `kubectl debug` shell and checks its output.
 fn debug(rig: &Rig, what: &str, line: &str, words: &str) -> anyhow::Result<()> {
     let command = format!("debug {what} {TOOLS} -i -- sh");
     let said =

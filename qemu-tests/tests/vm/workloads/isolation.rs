@@ -1,4 +1,4 @@
-//! What a pod shares with its node and among its containers, with the image's kernel and file systems. The shim's tests have the details.
+//! Tests of user namespaces, shared PID namespaces, image volumes and host ports on the shipped kernel. The shim's tests cover the details.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::Rig;

@@ -1,4 +1,4 @@
-//! What pods use is measured, and an autoscaler acts on it.
+//! Tests of pod resource metrics and of the HorizontalPodAutoscaler that uses them.
 
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::Rig;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::type_in;
 
-/// It takes all the processor that it may, holds 4 MiB, and has written 2.
+/// A Deployment whose pod uses its whole CPU limit, holds 4 MiB of memory and writes 2 MiB to disk.
 const BUSY: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -25,7 +25,7 @@ spec:
         resources: {limits: {cpu: 100m, example.com/dongle: 1}}
 ";
 
-/// It has to run for a while, which other scenarios can use.
+/// Starts the workload early, so that metrics accumulate during other scenarios.
 pub(crate) fn begin(rig: &Rig) -> anyhow::Result<()> {
     rig.apply(BUSY)?;
     let dongles = r#"patch node n1 --subresource=status -p {"status":{"capacity":{"example.com/dongle":"2"}}}"#;

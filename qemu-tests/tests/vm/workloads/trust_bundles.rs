@@ -1,4 +1,4 @@
-//! Whom a pod trusts, and the certificate that its node asks for.
+//! Tests of ClusterTrustBundle projection and PodCertificateRequests.
 
 use podium_qemu_tests::scenario::Rig;
 use serde_json::json;

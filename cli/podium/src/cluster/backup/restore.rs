@@ -1,7 +1,7 @@
-//! `podium restore`: makes a new cluster the one of a backup.
+//! `podium restore`: restores a backup into a new, empty cluster.
 //!
-//! The backup is read here, so the machines need neither the bucket nor the key before they get it with everything else. What is decided
-//! for good stands in the cluster's store; so after any interruption the same command goes on, and sends no volume twice.
+//! The CLI reads the backup, so the machines need neither the bucket nor the key in advance. Progress is kept in the cluster's store: after
+//! an interruption the same command resumes and sends no volume twice.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,17 +30,17 @@ use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
-/// Of one transaction: well within what the store takes, with a record of the largest size more.
+/// Record and byte limits per transaction. They leave room for one more maximum-size record within the store's limit.
 const BATCH: (usize, usize) = (500, 1 << 20);
-/// A machine says nothing while it puts a volume on its disk.
+/// Response timeout. A machine sends nothing while it writes a volume.
 const LIMIT: Duration = Duration::from_secs(1800);
-/// A machine says what room it has within seconds of joining.
+/// A machine reports its storage capacity within seconds of joining.
 const ROOM_PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(500);
 const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, because the original cluster may still use them.\n\
                        To use them here, stop that cluster and run `podium backup take-over`.";
 
-/// What, and into which cluster.
+/// Options of `podium restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -59,11 +59,11 @@ pub(crate) struct Options {
 }
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
-    let (old, new) = text.split_once('=').ok_or("not two names with = between them")?;
+    let (old, new) = text.split_once('=').ok_or("expected OLD_MACHINE=NEW_MACHINE")?;
     Ok((old.to_owned(), new.to_owned()))
 }
 
-/// One run of the command.
+/// State of one restore.
 struct Restore<'a> {
     api: &'a Api,
     reader: Reader<'a>,
@@ -75,7 +75,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
     let reader = Reader { key: &key, shelf: &*shelf };
     let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
-    // The bucket may have a later backup by now.
+    // Resume with the same backup, even if the bucket now has a newer one.
     let unfinished =
         begun.as_ref().filter(|it| it.phase != Phase::Done).map(|it| it.backup.as_str());
     let mut root =
@@ -107,14 +107,14 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             steps.take("identity", || restore.post(&about(wire::END, &name), &identity))
         })();
         rest.context(
-            "the restore is not done, and nothing runs until it is; the same command goes on",
+            "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
     }
     let moved =
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
     let words = format!(
-        "{}This is the cluster of {name}, with its authority: the old kubeconfigs count, with the new address.\n\
-         Its BackupPlan, if it has one, is suspended.{}",
+        "{}Restored {name}, including its CA: existing kubeconfigs work once they use the new address.\nAny \
+         BackupPlan is suspended.{}",
         moved.collect::<String>(),
         if is_held { ON_HOLD } else { "" }
     );
@@ -123,7 +123,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::tell(&result, words)
 }
 
-/// What was done, with its seconds.
+/// The completed steps and their durations.
 #[derive(Default)]
 struct Steps(Vec<Value>);
 
@@ -197,14 +197,14 @@ impl Restore<'_> {
 
     fn volume(&self, moving: &ObjectRewriter<'_>, volume: &Volume) -> anyhow::Result<()> {
         let handle = &volume.handle;
-        let (machine, file) = moving
-            .file(volume)
-            .with_context(|| format!("{handle} was left out when the restore began"))?;
+        let (machine, file) = moving.file(volume).with_context(|| {
+            format!("the volume {handle} was excluded when this restore started")
+        })?;
         let delivery =
             VolumeDelivery { backup: self.root.name(), machine: machine.to_owned(), file };
         let path = about(wire::VOLUME, &serde_json::to_string(&delivery)?);
         let send = || {
-            // What the machine has already is not asked for.
+            // The machine declines the body if it already has the volume.
             let headers = "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n";
             let mut session = self.api.begin("POST", &path, headers, Some(LIMIT))?;
             let mut answer = session.answer()?;
@@ -219,10 +219,10 @@ impl Restore<'_> {
             }
             api::json(&answer).map(drop)
         };
-        send().with_context(|| format!("the volume {handle}, for {machine}"))
+        send().with_context(|| format!("restore the volume {handle} to {machine}"))
     }
 
-    /// One frame, as one chunk of the body.
+    /// Sends one frame as an HTTP chunk.
     fn say(&self, session: &mut Session, piece: &VolumeChunk) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         self.runtime.block_on(frame::say(&mut bytes, piece, LIMIT))?;
@@ -248,7 +248,7 @@ impl Restore<'_> {
         }
         ensure!(
             read == self.root.records,
-            "the backup has {read} records of {}",
+            "the backup is incomplete: it has {read} of {} records",
             self.root.records
         );
         self.post(&path, &batch).map(drop)

@@ -1,4 +1,4 @@
-//! Where backups lie, and their key, as the command line says them.
+//! Command-line options for a backup's location and encryption key.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 const HEADING: &str = "S3 options";
 
-/// The key.
+/// The backup key option.
 #[derive(Debug, Args)]
 pub(crate) struct KeyFile {
     /// Key file from `podium backup key`.
@@ -20,7 +20,7 @@ pub(crate) struct KeyFile {
     key: PathBuf,
 }
 
-/// Which backups.
+/// Options that select a backup.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
     /// A file, or `s3://BUCKET/PREFIX` with `$AWS_ACCESS_KEY_ID` and `$AWS_SECRET_ACCESS_KEY`.
@@ -49,7 +49,7 @@ impl KeyFile {
 }
 
 pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
-    let about = || format!("the key {}", file.display());
+    let about = || format!("read the backup key {}", file.display());
     Key::parse(&std::fs::read(file).with_context(about)?).with_context(about)
 }
 
@@ -65,7 +65,7 @@ impl Source {
             endpoint: self
                 .s3_endpoint
                 .clone()
-                .ok_or_else(|| ExitReason::Usage.because("a bucket needs --s3-endpoint"))?,
+                .ok_or_else(|| ExitReason::Usage.because("an S3 source requires --s3-endpoint"))?,
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: self.s3_region.clone(),
@@ -74,7 +74,7 @@ impl Source {
         };
         let variable = |name: &str| {
             std::env::var(name)
-                .map_err(|_| ExitReason::Usage.because(format!("a bucket needs ${name}")))
+                .map_err(|_| ExitReason::Usage.because(format!("an S3 source requires ${name}")))
         };
         let access = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
         let client = podium_tls::http_client(TrustStore::system(), &Proxy::from_env()).build()?;
@@ -83,7 +83,7 @@ impl Source {
     }
 }
 
-/// With a thread of its own, so that what comes from a bucket is taken while the cluster is spoken to.
+/// Creates a runtime with its own thread, so that downloads continue during blocking API calls.
 pub(super) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
 }

@@ -1,7 +1,7 @@
-//! A member's config: shown, tried, and confirmed.
+//! `podium machine config`, `apply` and `confirm`: machine config changes with automatic rollback.
 //!
-//! The machine goes back by itself unless it is told that the new one stays. That is said from here, through the cluster, and only
-//! when the machine reaches all that it has reached before: so the word arrives only where the config is good.
+//! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, and only if the machine still reaches
+//! everything that it reached before.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ use crate::cluster::objects::{list, text};
 use crate::connect::{Api, api};
 use crate::{output, progress};
 
-/// For a machine that has gone back to be heard again.
+/// Time for a machine to respond again after a rollback.
 const RETURN: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What is tried.
+/// Options of `podium machine apply`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub(crate) struct Options {
     force: bool,
 }
 
-/// A machine's config in the API.
+/// Client for a Machine's config subresource.
 struct Config {
     api: Api,
     path: String,
@@ -59,13 +59,13 @@ impl Config {
     }
 }
 
-/// Prints it.
+/// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?.look()?;
     output::tell(&config, text(&config, "/text"))
 }
 
-/// Keeps the one that is in force.
+/// Confirms the active config.
 pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?;
     let now = config.look()?;
@@ -76,11 +76,11 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     config.keep(digest)?;
     output::tell(
         &json!({"machine": name, "digest": digest}),
-        format!("{name} keeps config {digest}"),
+        format!("{name} confirmed config {digest}"),
     )
 }
 
-/// Tries another, and keeps it if it works.
+/// Applies a config provisionally, and confirms it if it works.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let (new, name) = (read_config(&options.file)?, &options.machine.machine);
     let config = Config::of(dir, &options.machine)?;
@@ -88,33 +88,39 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let dry_run = if options.dry_run { "&dryRun=All" } else { "" };
     let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.timeout);
     let answer = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
-    let plan = api::json(&answer).with_context(|| format!("{name} does not try it"))?;
+    let plan = api::json(&answer).with_context(|| format!("{name} rejected the config"))?;
     let changes: Vec<&str> = list(&plan, "/changes").iter().filter_map(Value::as_str).collect();
     let words = match changes.join(", ") {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if options.dry_run => format!("{name} would change {changes}"),
         changes => {
-            progress::note(format!("{name} tries it for {} s: {changes}", options.timeout));
-            progress::during("waiting until it is seen to work", || {
+            progress::note(format!(
+                "{name} is testing the config for up to {} s: {changes}",
+                options.timeout
+            ));
+            progress::during("verifying the new config", || {
                 follow(&config, text(&plan, "/digest"), &before, options)
             })?;
-            format!("{name} keeps it: {changes}")
+            format!("{name} confirmed the config: {changes}")
         }
     };
     output::tell(&json!({"machine": name, "changes": changes, "dryRun": options.dry_run}), words)
 }
 
-/// Returns when the config stays; the error says why it has not.
+/// Waits until the config is confirmed, or returns the reason for the rollback.
 fn follow(config: &Config, digest: &str, before: &Value, options: &Options) -> anyhow::Result<()> {
     let (begun, limit) = (Instant::now(), Duration::from_secs(options.timeout));
-    let mut against = "the machine did not answer with it".to_owned();
-    // What it says at once, it may say of the node that it had before.
+    let mut against = "the machine did not respond with the new config".to_owned();
+    // An immediate response may still describe the previous node process.
     std::thread::sleep(LOOK);
     let kept = progress::until(limit.saturating_add(RETURN), LOOK, || {
-        // Its node starts anew, and it may be cut off.
+        // The node is restarting, and may be unreachable.
         let Ok(now) = config.look() else { return Ok(None) };
         if let Some(undone) = now["undone"].as_str() {
-            bail!("{undone}; {against}. It answers again after {} s", begun.elapsed().as_secs());
+            bail!(
+                "{undone}; {against}. The machine responded again after {} s",
+                begun.elapsed().as_secs()
+            );
         }
         if now["digest"] != digest {
             return Ok(None);
@@ -130,12 +136,13 @@ fn follow(config: &Config, digest: &str, before: &Value, options: &Options) -> a
     })?;
     kept.with_context(|| {
         format!(
-            "{against}, and has gone back by itself. If it was to get another address, say `podium machine confirm --endpoint` there in time"
+            "{against}, so it has rolled back. If its address was meant to change, run `podium machine confirm \
+             --endpoint` with the new address before the timeout"
         )
     })
 }
 
-/// What the machine lacks now and did not before. Its cluster it has to reach in any case.
+/// Returns the connectivity checks that newly fail. Cluster connectivity is always required.
 fn losses(before: &Value, now: &Value, force: bool) -> Vec<String> {
     let lacks = now["lacks"].as_object().into_iter().flatten();
     let counts = |what: &str| what == "cluster" || (!force && before["lacks"][what].is_null());
@@ -148,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_lacking_before_does_not_count_against_a_config() {
+    fn earlier_failures_do_not_block_config_confirmation() {
         let before = json!({"lacks": {"router": "none", "cluster": "it starts"}});
         let now = json!({"lacks": {"router": "none", "resolver": "silent", "cluster": "alone"}});
         assert_eq!(losses(&before, &now, false), ["cluster: alone", "resolver: silent"]);

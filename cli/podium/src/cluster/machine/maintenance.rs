@@ -1,4 +1,4 @@
-//! A machine that waits on its console: for a first config, or for the key of its disk.
+//! Commands for a machine that waits for its initial config or its disk recovery key.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use super::read_config;
 use crate::cluster::socket;
 use crate::{output, progress, secret};
 
-/// Where a machine waits.
+/// The address of a waiting machine.
 #[derive(Debug, Args)]
 pub(crate) struct AddressArgs {
     /// Address shown on the machine's console: `10.0.2.11` or `10.0.2.11:6445`.
@@ -25,7 +25,7 @@ pub(crate) struct AddressArgs {
     address: SocketAddr,
 }
 
-/// And that it is the one.
+/// The address and expected fingerprint of a waiting machine.
 #[derive(Debug, Args)]
 struct VerifiedMachineArgs {
     #[command(flatten)]
@@ -35,7 +35,7 @@ struct VerifiedMachineArgs {
     fingerprint: String,
 }
 
-/// What a blank machine is given.
+/// Options of `podium machine setup`.
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) struct SetupArgs {
     dry_run: bool,
 }
 
-/// What opens a disk.
+/// Options of `podium machine unlock`.
 #[derive(Debug, Args)]
 pub(crate) struct UnlockArgs {
     #[command(flatten)]
@@ -61,7 +61,7 @@ pub(crate) struct UnlockArgs {
     key: PathBuf,
 }
 
-/// One session: the fingerprint that was seen, and the answer.
+/// Sends one request, and returns the machine's fingerprint and response.
 fn ask(
     (end, at): (&MaintenanceEndpoint, &AddressArgs),
     fingerprint: Option<&str>,
@@ -79,13 +79,13 @@ fn ask(
             maintenance::ask(session, ask, bytes).await?,
         ))
     };
-    let what = format!("speaking to {}", at.address);
+    let what = format!("contacting {}", at.address);
     progress::during(&what, || runtime.block_on(asked)).map_err(|error| {
         if !error.chain().any(<dyn std::error::Error>::is::<std::io::Error>) {
             return error.context(what);
         }
         ExitReason::Unreachable
-            .because(format!("{what}: {error:#}; its console shows where it waits"))
+            .because(format!("{what}: {error:#}; check the address on the machine's console"))
     })
 }
 
@@ -98,7 +98,7 @@ fn describe(
         (fingerprint, MaintenanceResponse::Description(description)) => {
             Ok((fingerprint, description))
         }
-        (_, other) => bail!("{} answers {other:?}", at.address),
+        (_, other) => bail!("unexpected response from {}: {other:?}", at.address),
     }
 }
 
@@ -113,21 +113,21 @@ impl VerifiedMachineArgs {
             MaintenanceResponse::Done(said) => Ok(said),
             MaintenanceResponse::Refused(why) => bail!("{why}"),
             MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => {
-                bail!("the machine waits for no config")
+                bail!("the machine is not waiting for a config")
             }
         }
     }
 }
 
-/// Prints what a config may choose from.
+/// Prints the machine's disks and network interfaces.
 pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
     let (fingerprint, machine) = describe(at, None)?;
-    let waits = if machine.challenge.is_some() { "the key of its disk" } else { "a config" };
+    let waits = if machine.challenge.is_some() { "its disk recovery key" } else { "a config" };
     let head = format!("{}, Podium {}, waits for {waits}", machine.hostname, machine.version);
     let disks = machine.drives.iter().filter(|it| it.is_fixed).map(|drive| format!("disk {drive}"));
     let links = machine.ports.iter().map(|port| format!("link {port}"));
     let lines = [head, format!("fingerprint {fingerprint}"), machine.hardware.clone()];
-    // A stranger has said it.
+    // The text comes from an unauthenticated machine.
     let lines = lines.into_iter().chain(disks).chain(links).map(|line| line.replace('\n', ""));
     let value = json!({
         "hostname": machine.hostname, "version": machine.version, "fingerprint": fingerprint, "hardware": machine.hardware,
@@ -136,9 +136,9 @@ pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
     output::tell(&value, lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Gives the first config.
+/// Sends the initial config.
 pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
-    // One key for both: the machine installs no image that another has sent.
+    // Use one key for the image and the config, so that the machine installs no image from another client.
     let (text, end) = (read_config(&options.file)?, MaintenanceEndpoint::new()?);
     if let Some(path) = &options.image {
         let image = std::fs::read(path).with_context(|| path.display().to_string())?;
@@ -157,7 +157,7 @@ pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
     output::tell(&json!({"message": said, "dryRun": options.dry_run}), format!("{who} {said}"))
 }
 
-/// Makes the key, and prints its public half.
+/// Generates a recovery key and prints its public key.
 pub(super) fn make_recovery_key(file: &Path) -> anyhow::Result<()> {
     let private = secret::random()?;
     secret::write(file, &format!("{}\n", STANDARD.encode(private)))?;
@@ -166,11 +166,11 @@ pub(super) fn make_recovery_key(file: &Path) -> anyhow::Result<()> {
     output::tell(&json!({"recoveryKey": key}), words)
 }
 
-/// Answers the challenge of a disk.
+/// Responds to a locked disk's challenge with the recovery key.
 pub(super) fn unlock(UnlockArgs { machine, key }: &UnlockArgs) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(key).with_context(|| key.display().to_string())?;
     let private = STANDARD.decode(text.trim()).ok().and_then(|bytes| bytes.try_into().ok());
-    let private = private.with_context(|| format!("{} is no recovery key", key.display()))?;
+    let private = private.with_context(|| format!("{} is not a recovery key", key.display()))?;
     let (_, description) = describe(&machine.at, Some(&machine.fingerprint))?;
     let challenge = description.challenge.context("the machine's disk is not locked")?;
     let secret = sealing::recover(private, challenge);

@@ -1,10 +1,7 @@
-//! `podium rotate admin`: another key for the administrator.
+//! `podium rotate admin`: replaces the admin key.
 //!
-//! ```text
-//!   admit the new key ──► use it ──► write it wherever the old one is ──► revoke all others, by it
-//! ```
-//!
-//! Until the last step both keys count, so wherever this is broken off, what is on the disk gets in; run again, it does the rest.
+//! It registers the new key, tests it, writes it wherever the old key is stored, and then uses it to revoke all others. Both keys are valid
+//! until the last step, so an interruption never locks the user out, and a second run completes the rotation.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,10 +20,10 @@ use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{output, progress, secret};
 
-/// Until another voter than the one that has admitted a key knows it.
+/// Time for a new key to propagate to the other voters.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Where the new key goes, beside where the old one is.
+/// Options of `podium rotate admin`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Write a new kubeconfig to this file. Required if the old key is lost and you authenticate as another cluster-admin.
@@ -42,7 +39,7 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     let old_key = kubeconfig::pem(&old.user, "client-key")?.filter(|_| has_key);
     if old_key.is_none() && out.is_none() {
         return Err(ExitReason::Usage.because(
-            "you do not have the administrator's key: say with --out where the new one goes",
+            "the current admin key is not in your kubeconfig: pass --out to choose a file for the new key",
         ));
     }
     let key = NewKey::make()?;
@@ -52,7 +49,7 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     let by_new = Api::new(new.clone())?;
     let works = || Ok(by_new.read(PATH).ok().filter(|it| it["byAdministratorKey"] == true));
     progress::until(LIMIT, PAUSE, works)?
-        .context("the new key does not get in, so the old one stays")?;
+        .context("the new key failed to authenticate; the old key remains valid")?;
     let mut files = Vec::new();
     if let Some(file) = out {
         secret::write(file, &format!("{:#}", new.document(&new.name, "admin")))?;
@@ -69,17 +66,17 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     }
     anyhow::ensure!(
         !files.is_empty(),
-        "the new key is in no file, so the old one stays: say --out"
+        "the new key was not saved to any file, so the old key remains valid: pass --out"
     );
-    let mut keys =
-        order(&by_new, "revocation").context("the old key may still count: run this again")?;
+    let mut keys = order(&by_new, "revocation")
+        .context("cannot revoke the old key, which may still be valid: run this command again")?;
     keys["files"] = json!(files);
     let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
     output::tell(
         &keys,
         format!(
-            "The administrator's key is another; the old one is revoked, and its connections are cut. Written:\n{files}\
-             Other copies of the old key are good for nothing now. Machines need no new config.\n"
+            "The admin key was rotated. The old key is revoked and its connections are closed. \
+             Updated:\n{files}Other copies of the old key no longer work. Machine configs need no change.\n"
         ),
     )
 }

@@ -1,4 +1,4 @@
-//! `podium top` on a terminal: a thread reads keys, another asks the cluster, and this one draws. So keys work while the cluster is silent.
+//! Interactive mode of `podium top`. Input, API polling and drawing use separate threads, so keys work while the API is unresponsive.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::render::{self, View};
 use super::snapshot::{ClusterSnapshot, SortOrder};
 use crate::progress;
 
-/// The other screen, without a cursor and without wrapping; and back (xterm's modes 1049, 25 and 7).
+/// Enters and leaves the alternate screen, with the cursor and wrapping off (xterm modes 1049, 25 and 7).
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
-/// How long another size of the window, or a signal, may go unnoticed.
+/// Poll interval for window resizes and signals.
 const TURN: Duration = Duration::from_millis(200);
 
 enum UiEvent {
@@ -26,7 +26,7 @@ enum UiEvent {
     End,
 }
 
-/// Shows `first`, and then what `look` finds, until the user has enough.
+/// Shows `first`, then refreshes with `look` until the user quits.
 pub(super) fn show(
     first: ClusterSnapshot,
     order: SortOrder,
@@ -44,7 +44,7 @@ pub(super) fn show(
     std::thread::spawn(move || {
         let mut took = Duration::ZERO;
         loop {
-            // A large or busy cluster is left alone for at least half of the time.
+            // Keep the polling duty cycle below 50% on large or busy clusters.
             std::thread::sleep(interval.max(took));
             let begun = Instant::now();
             if tell.send(UiEvent::Sight(progress::silently(&look))).is_err() {
@@ -84,7 +84,7 @@ fn draw(
     Ok(())
 }
 
-/// Reads nothing behind the key that ends it: that is the shell's.
+/// Reads keys, and leaves any input after the quit key for the shell.
 fn read_keys(tell: &Sender<UiEvent>) {
     let term = Term::stdout();
     while let Ok(key) = term.read_key_raw() {
@@ -92,7 +92,7 @@ fn read_keys(tell: &Sender<UiEvent>) {
             break;
         }
     }
-    // If nobody hears it, it has ended already.
+    // A closed channel means that the UI has already exited.
     let _ = tell.send(UiEvent::End);
 }
 
@@ -117,7 +117,7 @@ fn write(text: &str) -> std::io::Result<()> {
     out.write_all(text.as_bytes()).and_then(|()| out.flush())
 }
 
-/// The terminal, which is given back as it was.
+/// Restores the terminal settings on drop.
 struct Screen(Termios);
 
 impl Screen {
@@ -130,7 +130,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that is gone needs neither.
+        // A closed terminal needs no restoring.
         let _ = write(LEAVE);
         let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
     }

@@ -1,39 +1,39 @@
-//! What `podium top` shows, as lines: pure, and without colours. What is not well has a `!` before it.
+//! Pure text renderer for `podium top`. It uses no colors, and marks unhealthy rows with `!`.
 
 use serde_json::Value;
 
 use super::snapshot::{ClusterSnapshot, Node, Pod, ResourceUsage, SortOrder};
 use crate::cluster::objects::text;
 
-/// Each mark is a tenth.
+/// Width of a usage bar; each mark is 10%.
 const BAR: i128 = 10;
-/// Where sentences are broken if there is no screen.
+/// Line width when the output is not a terminal.
 const PAGE_COLUMNS: usize = 120;
 
-/// The part of a terminal's picture that is up to its user.
+/// The terminal's view state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct View {
     pub(super) rows: usize,
     pub(super) columns: usize,
     pub(super) order: SortOrder,
-    /// How many pods are above the screen.
+    /// The scroll offset in the pod list.
     pub(super) scrolled: usize,
-    /// Why the picture is an old one.
+    /// The refresh error, if the data is stale.
     pub(super) stale: Option<String>,
 }
 
-/// Everything.
+/// Renders everything, without a height limit.
 pub(super) fn whole(sight: &ClusterSnapshot) -> Vec<String> {
     let parts =
         [vec![head(sight)], troubles(sight, PAGE_COLUMNS), nodes(sight), pods(sight, usize::MAX)];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(&String::new())
 }
 
-/// What fits the screen, and how far its pods are really scrolled. Troubles and nodes get a third of it each at most.
+/// Renders one screen and returns the clamped scroll offset. Problems and nodes each get at most a third of it.
 pub(super) fn fitted(sight: &ClusterSnapshot, view: &View) -> (Vec<String>, usize) {
     let mut lines = vec![head(sight)];
     if let Some(why) = &view.stale {
-        lines.extend(wrapped("! this picture is old: ", why, view.columns).into_iter().take(2));
+        lines.extend(wrapped("! the data is stale: ", why, view.columns).into_iter().take(2));
     }
     let third = (view.rows.saturating_sub(lines.len() + 4) / 3).max(2);
     for mut part in [troubles(sight, view.columns), nodes(sight)] {
@@ -65,7 +65,7 @@ fn head(ClusterSnapshot { cluster, nodes, pods, .. }: &ClusterSnapshot) -> Strin
         all => format!("{ready} of {all} nodes Ready, "),
     };
     let well = pods.iter().filter(|pod| pod.is_well()).count();
-    format!("cluster {cluster}: {nodes}{well} of {} pods well", pods.len())
+    format!("cluster {cluster}: {nodes}{well} of {} pods healthy", pods.len())
 }
 
 fn foot(order: SortOrder, scrolled: usize, room: usize, pods: usize) -> String {
@@ -104,7 +104,7 @@ fn nodes(sight: &ClusterSnapshot) -> Vec<String> {
     table(["  NODE", "STATUS", ">CPU", "", ">MEMORY", "", ">PODS"], sight.nodes.iter().map(row))
 }
 
-/// Names that are longer than `name_columns` lose their middle: pods of one workload differ at the end.
+/// Renders the pod table. Long names are elided in the middle, because a workload's pods differ at the end.
 fn pods(sight: &ClusterSnapshot, name_columns: usize) -> Vec<String> {
     let row = |pod: &Pod| {
         let mut name: Vec<char> = pod.name().chars().collect();
@@ -146,7 +146,7 @@ fn bar(used: Option<i64>, all: Option<i64>) -> String {
     format!("[{}] {percent:3}%", (0..BAR).map(mark).collect::<String>())
 }
 
-/// Nothing, if there are no rows. A head that begins with `>` is that of numbers, which stand at the right.
+/// Renders a table, or nothing without rows. A heading that starts with `>` right-aligns its column.
 fn table<const N: usize>(heads: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
     let titles = heads.map(|head| head.trim_start_matches('>').to_owned());
     let rows: Vec<[String; N]> = std::iter::once(titles).chain(rows).collect();
@@ -164,7 +164,7 @@ fn table<const N: usize>(heads: [&str; N], rows: impl Iterator<Item = [String; N
     if rows.len() == 1 { Vec::new() } else { rows.iter().map(line).collect() }
 }
 
-/// A sentence behind `lead`, broken between its words.
+/// Word-wraps text after the prefix `lead`.
 fn wrapped(lead: &str, words: &str, columns: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in words.split_whitespace() {

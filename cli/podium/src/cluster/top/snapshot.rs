@@ -1,6 +1,6 @@
-//! One look at a cluster: its troubles, and its nodes and pods with what `metrics.k8s.io` says of them.
+//! Cluster snapshot for `podium top`: Troubles, nodes and pods, with usage from `metrics.k8s.io`.
 //!
-//! Only the pods must be had. Whatever else is refused or missing is named, and the rest is shown.
+//! Only the pod list is required. Other failures are reported beside the available data.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::connect::api::escaped;
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// What rows are sorted by.
+/// The sort key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum SortOrder {
     Cpu,
@@ -27,15 +27,15 @@ pub(super) enum SortOrder {
     Name,
 }
 
-/// All that is shown.
+/// The data of one `podium top` frame.
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterSnapshot {
     pub(super) cluster: String,
-    /// As the API has them, the worst first.
+    /// Trouble objects, most severe first.
     pub(super) troubles: Vec<Value>,
     pub(super) nodes: Vec<Node>,
     pub(super) pods: Vec<Pod>,
-    /// What could not be had, and why.
+    /// Errors for the data that could not be read.
     pub(super) missing: Vec<String>,
 }
 
@@ -44,9 +44,9 @@ pub(super) struct Node {
     pub(super) name: String,
     pub(super) ready: bool,
     pub(super) cordoned: bool,
-    /// Of those that are shown, and have not ended.
+    /// The number of listed pods on the node that have not terminated.
     pub(super) pods: usize,
-    /// `None`: it is not measured.
+    /// Resource usage; `None` without metrics.
     pub(super) usage: Option<ResourceUsage>,
     pub(super) allocatable: Option<ResourceUsage>,
 }
@@ -66,7 +66,7 @@ pub(super) struct ResourceUsage {
     pub(super) memory_bytes: i64,
 }
 
-/// What the API has listed.
+/// Raw API list results.
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     pub(super) troubles: Vec<Value>,
@@ -77,7 +77,7 @@ pub(super) struct Lists {
 }
 
 impl ClusterSnapshot {
-    /// Asks the cluster.
+    /// Fetches a snapshot from the API.
     pub(super) fn read(api: &Api, namespace: Option<&str>) -> anyhow::Result<Self> {
         let within = namespace.map(|it| format!("/namespaces/{}", escaped(it))).unwrap_or_default();
         let pods = match api.items(&format!("/api/v1{within}/pods")) {
@@ -90,17 +90,17 @@ impl ClusterSnapshot {
         let mut ask = |what: &str, path: &str| {
             api.items(path).unwrap_or_else(|error| {
                 missing.push(match ExitReason::of(&error) {
-                    ExitReason::Denied => format!("{what}: you may not see it"),
+                    ExitReason::Denied => format!("{what}: permission denied"),
                     _ => format!("{what}: {error:#}"),
                 });
                 Vec::new()
             })
         };
         let lists = Lists {
-            troubles: ask("what is wrong", &format!("/apis/podium.dev/v1{within}/troubles")),
+            troubles: ask("problems", &format!("/apis/podium.dev/v1{within}/troubles")),
             nodes: ask("the list of nodes", NODES),
-            node_metrics: ask("what nodes use", &format!("{METRICS}/nodes")),
-            pod_metrics: ask("what pods use", &format!("{METRICS}{within}/pods")),
+            node_metrics: ask("node metrics", &format!("{METRICS}/nodes")),
+            pod_metrics: ask("pod metrics", &format!("{METRICS}{within}/pods")),
             pods,
         };
         Ok(Self { missing, ..Self::of(&api.context().name, lists) })
@@ -144,7 +144,7 @@ impl ClusterSnapshot {
         }
     }
 
-    /// What is not well first; then the greatest; then by name, so that rows do not jump.
+    /// Sorts unhealthy rows first, then by descending value, then by name for a stable order.
     pub(super) fn sort(&mut self, order: SortOrder) {
         let weight = |usage: Option<ResourceUsage>, restarts: i64| {
             Reverse(match order {
@@ -162,12 +162,12 @@ impl ClusterSnapshot {
 }
 
 impl Pod {
-    /// With its namespace.
+    /// Returns the namespace-qualified name.
     pub(super) fn name(&self) -> String {
         format!("{}/{}", self.state.namespace, self.state.name)
     }
 
-    /// It serves, or has come to its end in order.
+    /// Returns whether the pod is ready or has succeeded.
     pub(super) fn is_well(&self) -> bool {
         let PodState { status, ready, containers, .. } = &self.state;
         ready == containers || status == "Succeeded" || status == "Terminating"
@@ -190,7 +190,7 @@ impl ResourceUsage {
     }
 }
 
-/// Nodes have no namespace, so no pod is taken for one.
+/// Returns namespace and name. Nodes have no namespace, so they never collide with pods.
 fn key(object: &Value) -> (String, String) {
     (text(object, "/metadata/namespace").to_owned(), text(object, "/metadata/name").to_owned())
 }

@@ -1,6 +1,6 @@
-//! `podium volumes accept-loss`: all copies of a volume that are in sync are gone, and it goes on from a stale one.
+//! `podium volumes accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost.
 //!
-//! Says first how old each copy is. Nothing happens before the one to keep is named.
+//! It first shows each replica's age, and changes nothing until one is chosen.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use super::{State, VOLUMES};
 use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
-/// A node takes a volume in a second. One in an emulator that has much to do takes longer.
+/// Timeout for promotion, which takes a second, or longer under emulation.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two questions whether it has.
+/// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Which volume, and which copy.
+/// Options of `podium volumes accept-loss`.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -43,14 +43,15 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let (state, named) = (State::read(&api)?, &options.claim);
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
-    // A volume that was retained still names the claim that it had, and another may have that name now.
+    // A retained volume still names its old PVC, and a new PVC may have reused that name.
     let claim = api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{named}"));
     let handle =
         claim.as_ref().ok().and_then(|it| it["spec"]["volumeName"].as_str()).unwrap_or(named);
     let volume = state.volumes.iter().find(|it| it.metadata.name.as_deref() == Some(handle));
     let volume = volume.ok_or_else(|| {
-        ExitReason::NotFound
-            .because(format!("{named} is no replicated volume, and no claim of one in {namespace}"))
+        ExitReason::NotFound.because(format!(
+            "{named} is neither a replicated volume nor a PVC bound to one in {namespace}"
+        ))
     })?;
     let told = state.tell(volume).draw(Timestamp::now());
     let word =
@@ -66,15 +67,17 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         let now: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;
         Ok(now.is_in_sync(word.copy).then_some(()))
     };
-    progress::during(&format!("{kept} takes the volume"), || {
+    progress::during(&format!("promoting the replica on {kept}"), || {
         progress::until(PATIENCE, PAUSE, is_taken)
     })?
-    .ok_or_else(|| ExitReason::Late.because(format!("{kept} has not taken the volume yet")))?;
-    let words = format!("{} goes on from the copy on {kept}.", volume.spec.claim);
+    .ok_or_else(|| {
+        ExitReason::Late.because(format!("timed out promoting the replica on {kept}"))
+    })?;
+    let words = format!("{} now uses the replica on {kept}.", volume.spec.claim);
     output::tell(&json!({"volume": handle, "kept": kept}), words)
 }
 
-/// What to write, or why nothing is.
+/// Returns the update to apply, or the reason for making none.
 fn choose(
     state: &State,
     volume: &ReplicatedVolume,
@@ -82,23 +85,25 @@ fn choose(
     even_mixed: bool,
 ) -> Result<AcceptedLoss, String> {
     if state.tell(volume).state != VolumeHealth::Closed {
-        return Err("the volume is not closed, so there is no loss to accept".to_owned());
+        return Err(
+            "the volume is not closed (unavailable), so there is no loss to accept".to_owned()
+        );
     }
     let node = keep.ok_or(
-        "what was written since a copy was last in sync is lost for good if you go on from it, also if the machine that has it \
-         comes back. Name the copy with --keep MACHINE",
+        "recovering from a stale replica permanently discards all newer writes, even if the machine that has them \
+         returns. Choose the replica with --keep MACHINE",
     )?;
-    let copy = volume.spec.copy_on(node).ok_or_else(|| format!("{node} has no copy"))?;
+    let copy = volume.spec.copy_on(node).ok_or_else(|| format!("{node} has no replica"))?;
     let (said, standing) = (volume.status.copy(copy.id), CopyStanding::of(volume, copy));
     if !state.ready.contains(node) {
-        return Err(format!("{node} is away"));
+        return Err(format!("{node} is not Ready"));
     }
     if !said.was_in_sync || !matches!(standing, CopyStanding::Stale | CopyStanding::Syncing) {
-        return Err(format!("the copy on {node} has nothing to go on from"));
+        return Err(format!("the replica on {node} has no usable data"));
     }
     if said.lag.mixed && !even_mixed {
         return Err(format!(
-            "the copy on {node} was catching up, and is no state that the volume ever had; --even-mixed takes it all the same"
+            "the replica on {node} was resynchronizing and may be inconsistent; pass --even-mixed to use it anyway"
         ));
     }
     Ok(AcceptedLoss { copy: copy.id, epoch: volume.status.epoch })
@@ -110,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_closed_volume_goes_on_and_only_from_a_copy_that_is_named_and_there() {
+    fn accept_loss_requires_closed_volume_and_available_replica() {
         let answer = |ready: &[&str], keep, mixed, even_mixed| {
             let mut state = state(ready);
             state.volumes[1].status.copy_mut(2).lag.mixed = mixed;
@@ -119,8 +124,8 @@ mod tests {
         for (ready, keep, mixed, why) in [
             (&["n1", "n2"][..], Some("n2"), false, "is not closed"),
             (&["n2"], None, false, "--keep"),
-            (&["n2"], Some("n1"), false, "n1 is away"),
-            (&["n2", "n3"], Some("n3"), false, "has no copy"),
+            (&["n2"], Some("n1"), false, "n1 is not Ready"),
+            (&["n2", "n3"], Some("n3"), false, "has no replica"),
             (&["n2"], Some("n2"), true, "--even-mixed"),
         ] {
             let refusal = answer(ready, keep, mixed, false).expect_err(why);

@@ -1,4 +1,4 @@
-//! Where a rig's owner answers: status, faults, captures, and the end.
+//! The supervisor's request handlers: status, faults, captures and shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -17,10 +17,10 @@ use super::{LoopControl, SHUT_DOWN_LIMIT};
 use crate::rig::boot::BootProgress;
 use crate::rig::control::{Connection, Event, MachineStatus, Request, RigStatus};
 
-/// A client that does not say what it wants is not waited for longer.
+/// Timeout for a client to send its request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// A rig and what its owner knows of it.
+/// A local cluster and its supervisor's state.
 pub(super) struct RigState {
     pub(super) cluster: Cluster,
     machines: Vec<ConsoleState>,
@@ -48,7 +48,7 @@ impl RigState {
         Self { cluster, machines, wanted, captures: BTreeMap::new(), next_capture: 1 }
     }
 
-    /// What the machines have said since the last call.
+    /// Returns new console progress messages.
     pub(super) fn hear(&mut self) -> Vec<(u16, String)> {
         let mut news = Vec::new();
         for (index, heard) in (0..).zip(&mut self.machines) {
@@ -64,12 +64,12 @@ impl RigState {
         news
     }
 
-    /// What each machine's boot took.
+    /// Returns each machine's boot timings.
     pub(super) fn boots(&self) -> impl Iterator<Item = &BootProgress> {
         self.machines.iter().map(|heard| &heard.boot)
     }
 
-    /// A machine that is off though nobody has asked for it.
+    /// Returns a machine that powered off unexpectedly, if any.
     pub(super) fn ended_by_itself(&mut self) -> Option<u16> {
         let on: BTreeSet<u16> = self.cluster.on().into_iter().collect();
         self.wanted.difference(&on).next().copied()

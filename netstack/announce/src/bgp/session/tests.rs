@@ -16,7 +16,7 @@ fn peer(address: &str, asn: u32) -> Peer {
     Peer { address, asn, local_asn: 4_200_000_000, id, hold_seconds: 9 }
 }
 
-/// What the router says until a session stands.
+/// The router's OPEN and KEEPALIVE messages.
 fn greeting(peer: Peer, hold_seconds: u16) -> Vec<u8> {
     let router = Peer { local_asn: peer.asn, hold_seconds, ..peer };
     [message::open(&router), message::keepalive()].concat()
@@ -30,7 +30,7 @@ fn established(peer: Peer, next_hop: &str) -> Session {
     session
 }
 
-/// What is sent, in hexadecimal, each message without marker and length.
+/// Takes the session's output as hexadecimal messages without marker and length.
 fn said(session: &mut Session) -> Vec<String> {
     let (bytes, mut messages) = (session.take_output(), Vec::new());
     let mut rest = bytes.as_slice();
@@ -46,14 +46,14 @@ fn hex(spaced: &str) -> String {
 }
 
 #[test]
-fn a_number_of_four_bytes_is_told_as_a_capability() {
+fn four_byte_asn_is_sent_as_capability() {
     let mut session = Session::new(peer("192.0.2.1", 64512), ip("192.0.2.10"), second(0));
     let open = "01 04 5ba0 0009 c000020a 0e 020c 0104 00010001 4104 fa56ea00";
     assert_eq!(said(&mut session), [hex(open)]);
 }
 
 #[test]
-fn routes_of_the_sessions_family_are_told_once_and_withdrawn() {
+fn routes_of_session_family_are_advertised_once_and_withdrawn() {
     let mut session = established(peer("192.0.2.1", 64512), "192.0.2.10");
     let path = PathAttributes { communities: vec![0xfc00_0064], last_resort: false };
     let mut routes = Routes::from([(ip("198.51.100.7"), path.clone()), (ip("fd00::7"), path)]);
@@ -71,7 +71,7 @@ fn routes_of_the_sessions_family_are_told_once_and_withdrawn() {
 }
 
 #[test]
-fn within_one_system_a_route_has_a_preference_and_no_path() {
+fn ibgp_route_has_local_pref_and_empty_as_path() {
     let mut session = established(peer("fd00::1", 4_200_000_000), "fd00::a");
     let routes = Routes::from([(ip("fd01::7"), PathAttributes::default())]);
     let (hop, host) = (format!("fd00{:028x}", 10), format!("80fd01{:028x}", 7));
@@ -84,7 +84,7 @@ fn within_one_system_a_route_has_a_preference_and_no_path() {
 }
 
 #[test]
-fn both_ends_show_that_they_live_within_the_shorter_hold_time() {
+fn keepalives_use_the_shorter_hold_time() {
     let peer = peer("192.0.2.1", 64512);
     let mut session = Session::new(peer, ip("192.0.2.10"), second(0));
     assert_eq!(session.hear(&greeting(peer, 3), second(0)), Ok(()));
@@ -99,9 +99,9 @@ fn both_ends_show_that_they_live_within_the_shorter_hold_time() {
 }
 
 #[test]
-fn a_router_that_does_not_fit_is_told_why() {
+fn incompatible_router_receives_a_notification() {
     let ours = peer("192.0.2.1", 64512);
-    let family = CloseReason::Lacks("routes of the family of its address");
+    let family = CloseReason::Lacks("routes of the session's IP family");
     for (bytes, ending, told) in [
         (greeting(Peer { asn: 7, ..ours }, 9), CloseReason::OtherSystem(7), Some("030202")),
         (greeting(ours, 2), CloseReason::Malformed([2, 6]), Some("030206")),
@@ -119,7 +119,7 @@ fn a_router_that_does_not_fit_is_told_why() {
 
 proptest! {
     #[test]
-    fn it_does_not_matter_how_the_bytes_are_cut(piece in 1..70_usize) {
+    fn parsing_is_independent_of_read_boundaries(piece in 1..70_usize) {
         let peer = peer("192.0.2.1", 64512);
         let mut session = Session::new(peer, ip("192.0.2.10"), second(0));
         for bytes in [greeting(peer, 9), message::withdraw(ip("10.0.0.1"))].concat().chunks(piece) {

@@ -1,6 +1,6 @@
-//! `authorizer.group('apps').resource('deployments').check('create').allowed()`.
+//! Kubernetes' CEL authorizer library, as in `authorizer.group('apps').resource('deployments').check('create').allowed()`.
 //!
-//! A child knows no roles. It writes a question down as the spec of a SubjectAccessReview, and gets the request again with the
+//! A worker process has no RBAC data. It records each check as a SubjectAccessReview spec, and the parent resends the request with the
 //! review's status.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) const METHODS: [&str; 14] = [
     "error",
 ];
 
-/// What is known, and what would have to be.
+/// The authorization decisions received so far, and the checks that still need one.
 pub(super) struct Authorizer<'a> {
     decisions: &'a [(Json, Json)],
     pub(super) questions: Vec<Json>,
@@ -51,12 +51,12 @@ impl<'a> Authorizer<'a> {
         Self { decisions, questions: Vec::new() }
     }
 
-    /// `authorizer`.
+    /// The value of the `authorizer` variable.
     pub(super) fn value() -> Value {
         asking(json!({}))
     }
 
-    /// `authorizer.requestResource`.
+    /// The value of `authorizer.requestResource`.
     pub(super) fn of_request(request: &Json) -> Value {
         asking(json!({"resourceAttributes": {
             "group": request["resource"]["group"],
@@ -67,7 +67,7 @@ impl<'a> Authorizer<'a> {
         }}))
     }
 
-    /// `None` if the method is called on something else.
+    /// Calls an authorizer method. Returns `None` if the receiver is not an authorizer value.
     pub(super) fn call(
         &mut self,
         name: &str,
@@ -124,7 +124,7 @@ impl<'a> Authorizer<'a> {
         if !self.questions.contains(&spec) {
             self.questions.push(spec);
         }
-        Err("the authorizer has not answered".to_owned())
+        Err("the authorization check is still pending".to_owned())
     }
 }
 

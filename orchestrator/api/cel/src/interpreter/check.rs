@@ -1,6 +1,6 @@
-//! Which names an expression uses that nobody has declared.
+//! Static check for undeclared references in a CEL expression.
 //!
-//! Declared are variables (`object`), single fields of one (`variables.replicas`), and what objects may be made (`Object`).
+//! A declaration is a variable (`object`), one field of a variable (`variables.replicas`) or a constructible type (`Object`).
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(super) fn undeclared(
     search.found
 }
 
-/// `a.b.c`, if it is nothing more, and no more than three.
+/// Returns the expression as text if it is a dotted name of at most three parts, such as `a.b.c`.
 pub(super) fn dotted(mut tree: &IdedExpr) -> Option<String> {
     let mut behind = String::new();
     for _ in 0..3 {

@@ -1,5 +1,5 @@
-//! Calls. Those functions are here that the library lacks, or has otherwise than CEL's definition, or that are called so
-//! often that its copies of their arguments count.
+//! CEL function calls. Implements the functions that the library lacks, that deviate there from the CEL specification, or that are hot
+//! enough for the library's argument copies to matter.
 
 use chrono::{DateTime, FixedOffset};
 use kube_cel::cel::Value;
@@ -9,7 +9,7 @@ use super::macros::Macro;
 use super::operators::is_operator;
 use super::{Interpreter, Outcome, Scope, authorizer, no_overload, values};
 
-/// Beside the library's.
+/// Functions that the library does not provide.
 const OURS: [&str; 5] = ["type", "dyn", "bool", "optional.unwrap", "unwrapOpt"];
 
 impl Interpreter {
@@ -17,7 +17,7 @@ impl Interpreter {
         OURS.contains(&function) || authorizer::METHODS.contains(&function) || self.has(function)
     }
 
-    /// `sets.contains`, if the call is of a function with such a name and not of a method.
+    /// Returns the qualified name, such as `sets.contains`, if the call is to a namespaced function rather than a method.
     pub(super) fn qualified(&self, call: &CallExpr) -> Option<String> {
         let Expr::Ident(prefix) = &call.target.as_ref()?.expr else { return None };
         Some(format!("{prefix}.{}", call.func_name)).filter(|name| self.knows(name))
@@ -117,6 +117,6 @@ fn conversion(name: &str, all: &[&Value]) -> Option<Outcome> {
 fn in_zone(time: &DateTime<FixedOffset>, zone: &str) -> Outcome {
     let offset: Result<FixedOffset, _> = if zone == "UTC" { "+00:00" } else { zone }.parse();
     let offset =
-        offset.map_err(|_| format!("time zone {zone:?}: only UTC and offsets are known"))?;
+        offset.map_err(|_| format!("time zone {zone:?}: only UTC and offsets are supported"))?;
     Ok(Value::Timestamp(time.with_timezone(&offset)))
 }

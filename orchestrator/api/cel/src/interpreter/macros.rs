@@ -1,4 +1,4 @@
-//! What binds names: the macros that the parser expands, and those that it takes for calls.
+//! CEL macros that bind variables: comprehensions expanded by the parser, and macros that the parser treats as ordinary calls.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use kube_cel::cel::{IdedExpr, Value};
 use super::operators::order;
 use super::{Outcome, Scope, no_overload, values};
 
-/// A call that is a macro.
+/// A call expression recognized as a macro.
 pub(super) struct Macro<'a> {
     name: &'a str,
     pub(super) target: &'a IdedExpr,
@@ -90,7 +90,7 @@ impl Scope<'_> {
         gather(it.name, made)
     }
 
-    /// One item that decides does so whatever errors others give.
+    /// Evaluates `all` or `exists`. An item that determines the result overrides errors from other items.
     fn quantify(&mut self, it: &Macro<'_>, pairs: &[(Value, &Value)]) -> Outcome {
         let decisive = it.name == "exists";
         let mut otherwise = Ok(Value::Bool(!decisive));
@@ -105,7 +105,7 @@ impl Scope<'_> {
         otherwise
     }
 
-    /// For one item; `None` if the filter leaves it out. A single name is the value's.
+    /// Evaluates the macro body for one item, or returns `None` if the filter excludes it. A single variable binds to the value.
     fn body(
         &mut self,
         it: &Macro<'_>,
@@ -122,7 +122,7 @@ impl Scope<'_> {
     }
 }
 
-/// What a macro makes of each item's key, value and result.
+/// Builds a macro's result from the key, value and body result of each item.
 fn gather(name: &str, mut made: Vec<(Value, &Value, Value)>) -> Outcome {
     match name {
         "transformList" => Ok(made.into_iter().map(|(.., it)| it).collect::<Vec<_>>().into()),

@@ -1,4 +1,4 @@
-//! Operators. Arithmetic is the library's.
+//! CEL operators. Arithmetic is delegated to the library.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use kube_cel::cel::{IdedExpr, Value};
 
 use super::{Outcome, Scope, no_overload, said, values};
 
-/// The parser's names of operators are no names of functions.
+/// The parser gives operators names that are not valid function identifiers.
 pub(super) fn is_operator(name: &str) -> bool {
     name.contains(|it: char| !it.is_ascii_alphanumeric() && it != '_')
 }
@@ -49,7 +49,7 @@ impl Scope<'_> {
         }
     }
 
-    /// What a macro has gathered so far, which is replaced by the sum: so it grows in place.
+    /// Moves a macro's accumulator out of its variable so that it can grow in place. The sum replaces it afterwards.
     fn taken(&mut self, name: &str) -> Outcome {
         let local = self.locals.iter_mut().rfind(|(local, _)| local == name);
         local.map_or_else(no_overload, |(_, it)| std::mem::replace(it, Ok(Value::Null)))
@@ -89,7 +89,7 @@ impl Scope<'_> {
         }
     }
 
-    /// Lists that a schema calls sets or maps are equal in any order.
+    /// CEL equality. Lists whose schema list type is `set` or `map` are compared regardless of order.
     pub(crate) fn equal(&self, left: &Value, right: &Value) -> bool {
         match (left, right) {
             (Value::List(left), Value::List(right)) => {
@@ -124,7 +124,7 @@ pub(super) fn order(left: &Value, right: &Value) -> Result<Ordering, String> {
     }
 }
 
-/// `a[b]`, `a[?b]` and `a.?b`. Whatever is looked up in an optional is one.
+/// Evaluates `a[b]`, `a[?b]` and `a.?b`. Indexing an optional yields an optional.
 fn index(operator: &str, all: &Value, at: &Value) -> Outcome {
     let inner = values::as_optional(all);
     let found = match (inner.unwrap_or(Some(all)), at) {

@@ -1,7 +1,7 @@
-//! What the library's parser reads wrongly is written in another way before it gets it: raw and triple-quoted texts, an escaped
-//! quote of the other sort, and `!!x` or `--x`, of which it makes `!x` and `-x`.
+//! CEL source normalization that works around bugs in the library's parser: raw and triple-quoted strings, an escaped quote of the other
+//! kind, and `!!x` and `--x`, which it parses as `!x` and `-x`.
 
-/// The same expression.
+/// Returns an equivalent expression that the library parses correctly.
 pub(super) fn plain(mut rest: &str) -> String {
     let mut plain = String::with_capacity(rest.len());
     while let Some(first) = rest.chars().next() {
@@ -25,8 +25,8 @@ pub(super) fn plain(mut rest: &str) -> String {
     plain
 }
 
-/// Writes the literal at the beginning of `text` between double quotes and with no quote in it, and gives what is behind it.
-/// One that does not end, does not end there either.
+/// Rewrites the string literal at the start of `text` as a double-quoted literal without inner quotes, and returns the remaining input. An
+/// unterminated literal stays unterminated.
 fn literal<'a>(text: &'a str, plain: &mut String) -> &'a str {
     let is_triple = text.starts_with("'''") || text.starts_with("\"\"\"");
     let (quote, mut rest) = text.split_at(if is_triple { 3 } else { 1 });

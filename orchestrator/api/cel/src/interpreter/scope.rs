@@ -1,4 +1,4 @@
-//! The walk over an expression, and the names that it sees. An error is a value: `false && error` is false, in either order.
+//! CEL AST evaluator and variable scope. Errors are values: `false && error` is false in either operand order.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use super::authorizer::Authorizer;
 use super::check::dotted;
 use super::{Interpreter, Outcome, no_overload, short, values};
 
-/// What expressions see.
+/// The variables visible to an expression.
 pub(crate) struct Scope<'a> {
     pub(super) language: &'a Interpreter,
-    /// What the caller has bound.
+    /// Variables bound by the caller.
     bindings: Vec<(&'a str, Value)>,
-    /// What macros have, the innermost last.
+    /// Variables bound by macros, innermost last.
     pub(super) locals: Vec<(String, Outcome)>,
-    /// Those `variables.NAME` that can be seen, and the values of those that were asked for.
+    /// The visible `variables.NAME` definitions. Their values are cached on first use.
     variables: &'a [(String, String)],
     computed: HashMap<usize, Outcome>,
     pub(super) authorizer: Option<Authorizer<'a>>,
-    /// Where the lists are whose order says nothing. The caller keeps them for as long as this lives.
+    /// Addresses of the lists whose order is insignificant. The caller keeps the lists alive for the lifetime of the scope.
     pub(crate) unordered: HashSet<*const Vec<Value>>,
 }
 
@@ -55,7 +55,7 @@ impl<'a> Scope<'a> {
         self.value(&program.tree).map_err(|error| short(&error))
     }
 
-    /// What the authorizer would have had to say.
+    /// Returns the authorization checks that still need a decision.
     pub(crate) fn into_questions(self) -> Vec<Json> {
         self.authorizer.map(|it| it.questions).unwrap_or_default()
     }
@@ -83,7 +83,7 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// What macros or the caller have bound to a name.
+    /// Looks up a variable bound by a macro or by the caller.
     pub(super) fn bound(&self, name: &str) -> Option<Outcome> {
         if let Some((_, local)) = self.locals.iter().rfind(|(local, _)| local == name) {
             return Some(local.clone());
@@ -129,7 +129,7 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Computed when it is first asked for, seeing only the variables before it.
+    /// Evaluates a composited variable lazily. Only earlier variables are visible to it.
     fn variable(&mut self, name: &str) -> Outcome {
         let all = self.variables;
         let at = all.iter().position(|(it, _)| it == name);
@@ -155,7 +155,7 @@ impl<'a> Scope<'a> {
         Ok(Value::List(Arc::new(items)))
     }
 
-    /// An object is the map of its fields.
+    /// Evaluates a map or object literal. An object is represented as a map of its fields.
     fn map(&mut self, entries: &[IdedEntryExpr]) -> Outcome {
         let mut map = HashMap::with_capacity(entries.len());
         for entry in entries {
@@ -172,7 +172,7 @@ impl<'a> Scope<'a> {
         Ok(values::map(map))
     }
 
-    /// With `?` before it, it is an optional, and left out if that is empty.
+    /// Evaluates an element of a literal. An element prefixed with `?` is an optional and is omitted if empty.
     fn element(&mut self, tree: &IdedExpr, optional: bool) -> Result<Option<Value>, String> {
         let value = self.value(tree)?;
         if !optional {

@@ -18,7 +18,7 @@ fn run(language: &Interpreter, expression: &str) -> Result<Value, String> {
 }
 
 #[test]
-fn expressions_mean_what_they_mean_in_kubernetes() {
+fn expressions_evaluate_as_in_kubernetes() {
     let truths = r#"
         x.n + 1 == 2 && -x.n < 0 && 7 / 2 == 3 && 7 % 2 == 1 && 1.5 * 2.0 == 3.0 && 1 < 1.5 && !!true
         x.namespace == 'n' && x.__namespace__ == 'n' && x.a__dash__b__dot__c == 5 && x['a-b.c'] == 5
@@ -60,7 +60,7 @@ fn expressions_mean_what_they_mean_in_kubernetes() {
 }
 
 #[test]
-fn what_has_no_value_says_why() {
+fn evaluation_errors_name_their_cause() {
     let language = Interpreter::new();
     for (expression, why) in [
         ("x.none", "no such key: none"),
@@ -81,7 +81,7 @@ fn what_has_no_value_says_why() {
 }
 
 #[test]
-fn names_that_nobody_declared_are_found_without_running() {
+fn check_finds_undeclared_references_without_evaluating() {
     let language = Interpreter::new();
     let declared = ["self", "variables.a"].map(str::to_owned);
     assert_eq!(language.check("self.all(i, i == variables.a.b)", &declared), Ok(()));

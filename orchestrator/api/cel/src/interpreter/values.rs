@@ -1,4 +1,4 @@
-//! Values: from JSON and back, their fields, and those that CEL has beside the library's.
+//! CEL values: conversion to and from JSON, field access, and value types that the library lacks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 
 use super::no_overload;
 
-/// What `type(x)` gives.
+/// The result of `type(x)`.
 #[derive(Debug, PartialEq, Eq)]
 struct Type(String);
 
@@ -25,7 +25,7 @@ impl Opaque for Type {
 const TIMESTAMP: &str = "google.protobuf.Timestamp";
 const DURATION: &str = "google.protobuf.Duration";
 
-/// The type that a name means, if it means one.
+/// Returns the type value for a CEL type name.
 pub(super) fn type_named(name: &str) -> Option<Value> {
     let simple = "int uint double bool string bytes list map null_type type optional_type";
     let known = simple.split(' ').chain([TIMESTAMP, DURATION]).any(|it| it == name);
@@ -48,7 +48,7 @@ pub(crate) fn optional(value: Option<Value>) -> Value {
     Value::Opaque(Arc::new(value.map_or_else(OptionalValue::none, OptionalValue::of)))
 }
 
-/// What is in it, if it is an optional.
+/// Returns the content of an optional, or `None` if the value is not an optional.
 pub(super) fn as_optional(value: &Value) -> Option<Option<&Value>> {
     let Value::Opaque(opaque) = value else { return None };
     opaque.downcast_ref::<OptionalValue>().map(OptionalValue::value)
@@ -58,7 +58,7 @@ pub(crate) fn map(entries: HashMap<Key, Value>) -> Value {
     Value::Map(Map { map: Arc::new(entries) })
 }
 
-/// Always in the same order, so that an expression always gives the same.
+/// Returns a map's entries sorted by key, so that evaluation is deterministic.
 pub(crate) fn entries(map: &Map) -> Vec<(&Key, &Value)> {
     let mut entries: Vec<_> = map.map.iter().collect();
     entries.sort_unstable_by_key(|(key, _)| *key);
@@ -69,12 +69,12 @@ pub(super) fn key(value: Value) -> Result<Key, String> {
     value.try_into().or_else(|_| no_overload())
 }
 
-/// A field by its name as an expression has it.
+/// Looks up a field by its possibly escaped CEL name.
 pub(super) fn field<'a>(map: &'a Map, name: &str) -> Option<&'a Value> {
     map.get(&KeyRef::String(name)).or_else(|| map.get(&KeyRef::String(&unescaped(name))))
 }
 
-/// The property that is written `x__dash__y`, `__namespace__`, or in backticks.
+/// Unescapes a property name written as `x__dash__y`, as `__namespace__`, or in backticks.
 pub(super) fn unescaped(name: &str) -> String {
     const ESCAPES: [(&str, &str); 4] =
         [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
@@ -96,7 +96,7 @@ pub(super) fn unescaped(name: &str) -> String {
     plain
 }
 
-/// Without a schema, a number is an `int` if it is written as one.
+/// Converts JSON without a schema. A number becomes an `int` if it is written as an integer.
 pub(crate) fn from_json(json: &Json) -> Value {
     match json {
         Json::Null => Value::Null,
@@ -113,7 +113,7 @@ pub(crate) fn from_json(json: &Json) -> Value {
 }
 
 pub(crate) fn to_json(value: &Value) -> Result<Json, String> {
-    /// The parent's reader of JSON goes a little deeper.
+    /// Slightly below the recursion limit of the parent's JSON parser.
     const DEPTH_MAX: usize = 120;
     json_within(value, DEPTH_MAX)
 }
@@ -139,7 +139,7 @@ fn json_within(value: &Value, depth: usize) -> Result<Json, String> {
         }
         Value::Opaque(_) | Value::Function(..) => match as_optional(value) {
             Some(inner) => json_within(inner.unwrap_or(&Value::Null), depth)?,
-            None => return Err("the value is of a type that JSON does not have".to_owned()),
+            None => return Err("the value's type cannot be converted to JSON".to_owned()),
         },
     })
 }
@@ -152,7 +152,7 @@ pub(super) fn duration_text(length: TimeDelta) -> String {
     format!("{}s", length.as_seconds_f64())
 }
 
-/// `1h30m`, `-1.5s`, as Go reads them; with `loose` also `2d` and `3 weeks`, as the format of a schema allows.
+/// Parses a Go duration such as `1h30m` or `-1.5s`. With `loose`, also accepts `2d` and `3 weeks`, as the schema format does.
 #[allow(
     clippy::arithmetic_side_effects,
     reason = "`scale` is a power of ten, and `sign` is 1 or -1"

@@ -1,9 +1,8 @@
-//! Whose turn it is, so that an expression that never ends holds up nobody else.
+//! Fair queuing for CEL workers, so that a non-terminating expression does not block other requests.
 //!
-//! There are four places. The same expressions have at most two of them, and one for each namespace. Expressions that have
-//! ended a child for a namespace are suspects there for a while, and all suspects share one place. So a tenant whose objects
-//! make a rule run for ever waits behind themselves, and however many such rules there are, each takes a place of the
-//! others once.
+//! There are four worker slots. A given set of expressions may use at most two, and at most one per namespace. Expressions that have killed
+//! a worker are temporarily marked as suspects in that namespace, and all suspects share one slot. A tenant whose objects make a rule run
+//! forever therefore delays only its own requests, and each such rule takes a slot from other requests only once.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -13,13 +12,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Each may be a child, with its memory and a processor.
+/// Number of worker slots. Each may use a process, its memory and a CPU.
 const PLACES: usize = 4;
 const SUSPECTED_FOR: Duration = Duration::from_secs(600);
-/// More suspects are not remembered, and at so many lines those in which nobody stands are forgotten.
+/// Maximum number of tracked suspects, and the number of queues at which empty queues are pruned.
 const REMEMBERED_MAX: usize = 1024;
 
-/// Some expressions, run for a namespace.
+/// Queuing key: a set of expressions and the namespace that they are evaluated for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct FlowKey {
     expressions: u64,
@@ -52,11 +51,11 @@ pub(super) struct FairQueue(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     lines: HashMap<QueueKey, Weak<Semaphore>>,
-    /// And since when.
+    /// The time at which each suspect was marked.
     suspects: HashMap<FlowKey, Instant>,
 }
 
-/// A place, until it is dropped.
+/// A worker slot, released on drop.
 pub(super) struct WorkerPermit {
     turns: FairQueue,
     party: FlowKey,
@@ -71,7 +70,7 @@ impl FairQueue {
     pub(super) async fn take(&self, party: FlowKey) -> WorkerPermit {
         let mut permits = Vec::from_iter(self.stand_in(QueueKey::Party(party), 1).await);
         let since = self.state().suspects.get(&party).copied();
-        // A suspect leaves both places of its expressions to other namespaces.
+        // A suspect leaves both slots of its expressions to other namespaces.
         permits.extend(match since.filter(|since| since.elapsed() < SUSPECTED_FOR) {
             Some(_) => self.stand_in(QueueKey::Suspects, 1).await,
             None => self.stand_in(QueueKey::Expressions(party.expressions), 2).await,
@@ -80,7 +79,7 @@ impl FairQueue {
         WorkerPermit { turns: self.clone(), party, _permits: permits }
     }
 
-    /// Always some: nobody closes a line.
+    /// Waits for a permit from a queue. Always returns `Some`, because the semaphores are never closed.
     async fn stand_in(&self, line: QueueKey, places: usize) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
             let lines = &mut self.state().lines;
@@ -97,7 +96,7 @@ impl FairQueue {
 }
 
 impl WorkerPermit {
-    /// Notes that it has ended a child, and says whether that is news.
+    /// Records that these expressions killed a worker. Returns true if they are newly marked as a suspect.
     pub(super) fn suspect(&self) -> bool {
         let suspects = &mut self.turns.state().suspects;
         suspects.retain(|_, since| since.elapsed() < SUSPECTED_FOR);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_expressions_have_one_place_for_a_namespace_and_two_of_the_four() {
+    fn same_expressions_get_one_slot_per_namespace_and_two_in_total() {
         let turns = FairQueue::default();
         let wanted =
             [("a", "1"), ("a", "1"), ("a", "2"), ("a", "3"), ("b", "1"), ("c", "1"), ("d", "1")];
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn all_suspects_share_one_place() {
+    fn expressions_that_killed_a_worker_share_one_slot() {
         let turns = FairQueue::default();
         for expressions in ["a", "b"] {
             let turn = at_once(&turns, expressions, "1").expect("a place");

@@ -1,4 +1,4 @@
-//! One child, as its parent sees it. It is killed when this is dropped.
+//! The parent's handle to one CEL worker process. Dropping the handle kills the worker.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -21,30 +21,30 @@ use crate::Limits;
 use crate::expressions::EvaluationAborted;
 use crate::wire::{self, ANSWER_BYTES_MAX, Request};
 
-/// Of the schemas that a child knows, as JSON: a hundred large ones. Beyond it, it forgets all.
+/// Limit on the total JSON size of a worker's cached schemas, about a hundred large ones. Above it, the cache is cleared.
 const SCHEMA_BYTES_MAX: usize = 16 << 20;
-/// A child that keeps more than this between requests is replaced: the allocator gives little back, and the parser remembers.
+/// A worker that retains more memory than this between requests is replaced. The allocator releases little, and the parser keeps caches.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
-/// Its memory is looked at whenever it has worked for so long, which it has after a large request.
+/// Busy time between checks of a worker's memory use. A single large request exceeds it.
 const WEIGHED_EVERY: Duration = Duration::from_millis(50);
 
-/// Why no answer came.
+/// The reason a request to a worker failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkerFailure {
-    /// Clients know this by Kubernetes' words.
-    #[error("operation cancelled: actual cost limit exceeded (too much time of a processor)")]
+    /// Clients recognize this error by Kubernetes' wording.
+    #[error("operation cancelled: actual cost limit exceeded (too much CPU time)")]
     Slow,
-    #[error("operation cancelled: the expression took too much memory, or could not be read")]
+    #[error("operation cancelled: the expression took too much memory or could not be parsed")]
     Crashed,
-    #[error("operation cancelled: the process that runs expressions did not answer in time")]
+    #[error("operation cancelled: timed out waiting for the CEL worker process")]
     Silent,
     #[error("operation cancelled: the result of the expression is too large")]
     Wordy,
-    #[error("operation cancelled: actual cost limit exceeded (too many checks of the authorizer)")]
+    #[error("operation cancelled: actual cost limit exceeded (too many authorizer checks)")]
     Inquisitive,
-    #[error("operation cancelled: too many requests wait for these expressions")]
+    #[error("operation cancelled: too many requests are queued for these expressions")]
     Crowded,
-    #[error("the process that runs expressions could not be started: {0}")]
+    #[error("cannot start a CEL worker process: {0}")]
     Unborn(#[from] io::Error),
 }
 
@@ -57,13 +57,13 @@ impl From<WorkerFailure> for EvaluationAborted {
 pub(super) struct Process {
     child: Child,
     socket: BufReader<UnixStream>,
-    /// Those that it knows. While one is held here, no other can get its number.
+    /// The schemas cached by the worker. The weak reference keeps another schema from reusing the address.
     schemas: HashMap<usize, Weak<Value>>,
     schema_bytes: usize,
     unweighed: Duration,
 }
 
-/// A schema is known by where it is.
+/// Returns a schema's cache key, which is its address.
 pub(super) fn number_of(schema: &Arc<Value>) -> usize {
     Arc::as_ptr(schema).addr()
 }
@@ -71,7 +71,7 @@ pub(super) fn number_of(schema: &Arc<Value>) -> usize {
 impl Process {
     pub(super) async fn start(arguments: &[OsString], limits: Limits) -> io::Result<Self> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        // What it would say when it dies, anybody who may write an expression could put on the console.
+        // Discard the output. Otherwise any user who can submit an expression could write crash messages to the console.
         let child = Command::new("/proc/self/exe")
             .args(arguments)
             .env_clear()
@@ -112,7 +112,7 @@ impl Process {
         kibibytes().is_some_and(|it| it << 10 > KEPT_BYTES_MAX)
     }
 
-    /// After an error the child is of no more use.
+    /// Sends a request and returns the response. The worker is unusable after an error.
     pub(super) async fn ask(
         &mut self,
         request: &[u8],

@@ -1,4 +1,4 @@
-//! What rules need of a schema: where they are, and which type a value has.
+//! The parts of a CRD schema that CEL validation needs: the locations of rules and the types of values.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use serde_json::Value as Json;
 use super::child;
 use crate::interpreter::values;
 
-/// A schema, or one within it.
+/// A schema or subschema.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Its `type`.
+    /// The schema's `type`.
     pub(super) kind: String,
     format: String,
     pub(super) rules: Vec<Rule>,
-    /// Here or below.
+    /// Whether this node or any descendant has rules.
     pub(super) has_rules: bool,
     pub(super) properties: HashMap<String, Node>,
     pub(super) additional: Option<Box<Node>>,
     pub(super) items: Option<Box<Node>>,
     is_unordered: bool,
-    /// What tells the items of a list of the type `map` apart.
+    /// The key fields of a list of type `map`.
     keys: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ impl Node {
         let properties: HashMap<_, _> =
             properties.map(|(name, it)| (name.clone(), Self::of(it))).collect();
         let (additional, items) = (below("additionalProperties"), below("items"));
-        // One that cannot be read is a rule without an expression, which nothing passes.
+        // A malformed rule gets an empty expression, which always fails.
         let rules = schema["x-kubernetes-validations"].as_array().into_iter().flatten();
         let rules: Vec<_> = rules.map(|it| Rule::deserialize(it).unwrap_or_default()).collect();
         let mut all = properties.values().chain(additional.as_deref()).chain(items.as_deref());
@@ -68,13 +68,13 @@ impl Node {
         }
     }
 
-    /// A value as rules see it. Notes where its lists without an order are.
+    /// Converts JSON to a CEL value typed by the schema, and records the addresses of unordered lists.
     pub(super) fn typed(&self, json: &Json, unordered: &mut HashSet<*const Vec<Value>>) -> Value {
         let typed = match (json, &self.items) {
             (Json::Object(fields), _) => {
                 let fields = fields.iter().filter_map(|(name, it)| {
                     let value = match (self.properties.get(name), &self.additional) {
-                        // A property that is null is not there.
+                        // A null property is treated as absent.
                         (Some(_), _) if it.is_null() => return None,
                         (Some(below), _) => below.typed(it, unordered),
                         (None, Some(below)) => below.typed(it, unordered),
@@ -112,14 +112,14 @@ impl Node {
         }
     }
 
-    /// What an item of this list has in common with its old self, and with no other; `None` if the list has no keys.
+    /// Returns the key that correlates a list item with its old value, or `None` if the list has no keys.
     pub(super) fn identity(&self, item: &Value) -> Option<String> {
         let Value::Map(fields) = item else { return None };
         let key = |name: &String| format!("{:?},", fields.get(&KeyRef::String(name)));
         (!self.keys.is_empty()).then(|| self.keys.iter().map(key).collect())
     }
 
-    /// Where a rule's `fieldPath` (`.a['b.c']`) leads from `path`.
+    /// Resolves a rule's `fieldPath` (`.a['b.c']`) relative to `path`.
     pub(super) fn path_below(&self, path: &str, mut rest: &str) -> String {
         let (mut path, mut node) = (path.to_owned(), Some(self));
         loop {

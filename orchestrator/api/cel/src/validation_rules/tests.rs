@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::{Node, judge};
 use crate::interpreter::Interpreter;
 
-/// What is said against an object whose `spec` has this schema.
+/// Returns the violations of an object whose `spec` has this schema.
 fn objections(spec: &Value, new: &Value, old: Option<&Value>) -> Vec<String> {
     let schema = Node::of(&json!({"type": "object", "properties": {"spec": spec}}));
     let old = old.map(|old| json!({"spec": old}));
@@ -17,7 +17,7 @@ fn ruled(mut schema: Value, rule: &str) -> Value {
 }
 
 #[test]
-fn a_rule_says_where_and_why_in_its_own_words() {
+fn violation_reports_the_rules_field_path_and_message() {
     let spec = json!({"type": "object",
     "properties": {"n": ruled(json!({"type": "integer"}), "self < 3"), "m": {"additionalProperties": {}}},
     "x-kubernetes-validations": [
@@ -39,7 +39,7 @@ fn a_rule_says_where_and_why_in_its_own_words() {
 }
 
 #[test]
-fn values_have_the_types_that_the_schema_gives_them() {
+fn values_are_typed_by_the_schema() {
     let text = |format: &str| json!({"type": "string", "format": format});
     let spec = json!({"properties": {
         "i": {"type": "integer"}, "d": {"type": "number"}, "null": {"nullable": true},
@@ -55,7 +55,7 @@ fn values_have_the_types_that_the_schema_gives_them() {
 }
 
 #[test]
-fn an_item_of_a_map_list_is_held_against_the_one_with_its_keys() {
+fn map_list_items_are_correlated_by_key() {
     let item = json!({"properties": {"n": ruled(json!({}), "self >= oldSelf")}});
     let spec = json!({"items": item, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"]});
     let old = json!([{"k": "a", "n": 1}, {"k": "b", "n": 5}]);
@@ -66,7 +66,7 @@ fn an_item_of_a_map_list_is_held_against_the_one_with_its_keys() {
 }
 
 #[test]
-fn a_set_is_the_same_in_another_order_and_a_list_is_not() {
+fn equality_ignores_order_for_sets_but_not_atomic_lists() {
     let (new, old) = (json!([1, 2]), json!([2, 1]));
     for (kind, count) in [("set", 0), ("atomic", 1)] {
         let spec = ruled(json!({"items": {}, "x-kubernetes-list-type": kind}), "self == oldSelf");
@@ -75,7 +75,7 @@ fn a_set_is_the_same_in_another_order_and_a_list_is_not() {
 }
 
 #[test]
-fn a_rule_with_an_optional_old_self_runs_for_new_values_too() {
+fn rule_with_optional_old_self_runs_for_new_values() {
     let rule = json!({"rule": "self > oldSelf.orValue(5)", "optionalOldSelf": true});
     let spec = json!({"x-kubernetes-validations": [rule]});
     assert_eq!(objections(&spec, &json!(3), None).len(), 1);
@@ -84,7 +84,7 @@ fn a_rule_with_an_optional_old_self_runs_for_new_values_too() {
 }
 
 #[test]
-fn what_was_wrong_before_may_stay_as_it_is() {
+fn ratcheting_accepts_unchanged_invalid_values() {
     let small = ruled(json!({}), "self < 3");
     let spec = json!({"properties": {"n": small, "l": {"items": small}, "m": {"additionalProperties": small}}});
     let old = json!({"n": 5, "l": [5], "m": {"a": 5}});

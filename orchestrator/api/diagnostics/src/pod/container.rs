@@ -1,4 +1,4 @@
-//! Containers that are not made, that end, or that do not pass their probes.
+//! Diagnosis of containers that cannot be created, that exit (CrashLoopBackOff, OOMKilled) or that fail their probes.
 
 use jiff::Timestamp;
 use podium_types::time::time_of;
@@ -10,14 +10,14 @@ use crate::namespace::EventSummary;
 use crate::summary::{changed, condition, text};
 use crate::trouble::{Finding, Severity, quote, word};
 
-/// A container that has run for so long since its last end is over it; its node thinks the same.
+/// A container that has run this long since its last exit counts as recovered. The node uses the same threshold.
 const RAN_WELL_SECONDS: i64 = 60;
-/// Probes of a program that has just begun fail as a rule.
+/// Probe failures are expected for this long after a container starts.
 const WARMS_UP_SECONDS: i64 = 30;
-/// Ends that are the machine's doing.
+/// Termination reasons that are caused by the machine.
 const NOT_ITS_FAULT: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
 
-/// The worst of what is wrong with the containers of a pod that is not over.
+/// Returns the most severe container problem of a pod that has not terminated.
 pub(super) fn examine(pod: Pod<'_, '_>) -> Option<PodProblem> {
     let found = pod.statuses().filter_map(|status| {
         let unstarted = unstarted(pod, status).map(|it| (UNSTARTED, it));
@@ -26,7 +26,7 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Option<PodProblem> {
     found.min_by_key(|(_, finding)| finding.rank())
 }
 
-/// The end that has failed a pod.
+/// Diagnoses the container exit that failed a pod.
 pub(super) fn failure(pod: Pod<'_, '_>) -> Option<Finding> {
     let ends = pod.statuses().map(|status| (status, &status["state"]["terminated"]));
     let failed = ends.filter(|(_, end)| end["exitCode"].as_i64().is_some_and(|code| code != 0));
@@ -34,18 +34,18 @@ pub(super) fn failure(pod: Pod<'_, '_>) -> Option<Finding> {
     found.min_by_key(Finding::rank)
 }
 
-/// What a pod is at, of which nothing is known to be wrong.
+/// Describes the startup progress of a pod that has no known problem.
 pub(super) fn awaited(pod: Pod<'_, '_>) -> String {
     let Some(status) = pod.statuses().find(|it| it["ready"] != true) else {
-        return format!("node {} has to begin", pod.node_name());
+        return format!("node {} has not begun the startup yet", pod.node_name());
     };
     let name = text(status, &["name"]);
     if status["state"]["running"].is_object() {
-        format!("container {name} runs, and is waited for")
+        format!("waiting for running container {name}")
     } else if text(status, &["imageID"]).is_empty() {
-        format!("container {name} is made, of the image {}", quote(text(status, &["image"])))
+        format!("container {name} is being created from image {}", quote(text(status, &["image"])))
     } else {
-        format!("container {name} is made")
+        format!("container {name} is being created")
     }
 }
 
@@ -60,14 +60,14 @@ fn unstarted(pod: Pod<'_, '_>, status: &Value) -> Option<Finding> {
         "CreateContainerConfigError" | "CreateContainerError" => {
             Some(pod.lacking(message).unwrap_or_else(|| {
                 let because = format!(
-                    "container {} cannot be made ({})",
+                    "container {} cannot be created ({})",
                     text(status, &["name"]),
                     quote(message)
                 );
-                Finding::new(Reason::StartFailed, because, "Correct that in the pod's spec")
+                Finding::new(Reason::StartFailed, because, "Correct the pod's spec")
             }))
         }
-        // While it is tried again, only events know that it has failed before.
+        // During a retry, only Events record that the pull failed before.
         _ if text(status, &["imageID"]).is_empty() => {
             let failed = format!("Failed to pull image \"{image}\"");
             let said = said(pod, status, "Failed", &failed, None)?;
@@ -95,7 +95,7 @@ fn crashing(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
     Some((if finding.reason == Reason::StartFailed { UNSTARTED } else { CRASHING }, finding))
 }
 
-/// Why a container has ended; `otherwise` if its own code is all that is known.
+/// Diagnoses a container exit. Uses the reason `otherwise` if only the exit code is known.
 fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Finding {
     let (name, message) = (text(status, &["name"]), text(end, &["message"]));
     let previous = if status["state"]["running"].is_object() { " --previous" } else { "" };
@@ -105,8 +105,13 @@ fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Fi
         return out_of_memory(pod, status);
     }
     if end["reason"] == "StartError" {
-        let because = format!("the program of container {name} cannot be run ({})", quote(message));
-        return Finding::new(Reason::StartFailed, because, "Correct its command, or its image");
+        let because =
+            format!("the command of container {name} cannot be executed ({})", quote(message));
+        return Finding::new(
+            Reason::StartFailed,
+            because,
+            "Correct the container's command or image",
+        );
     }
     for kind in ["Liveness", "Startup"] {
         let killed = format!("Container {name} failed {} probe", kind.to_lowercase());
@@ -116,21 +121,21 @@ fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Fi
         }
     }
     let words = if message.is_empty() { String::new() } else { format!(" ({})", quote(message)) };
-    let because = format!("container {name} ends with code {}{words}", end["exitCode"]);
+    let because = format!("container {name} exited with code {}{words}", end["exitCode"]);
     if message.to_lowercase().contains("address already in use") {
         return Finding::new(
             Reason::PortTaken,
             because,
-            "Have it listen on another port, or end what has this one",
+            "Listen on another port, or stop the process that uses this one",
         );
     }
     match end["exitCode"] == 0 {
         true => Finding::new(
             otherwise,
             because,
-            "Give it a command that keeps running; for work that ends, use a Job",
+            "Use a command that keeps running; for work that runs to completion, use a Job",
         ),
-        false => Finding::new(otherwise, because, format!("Read what it said: {logs}")),
+        false => Finding::new(otherwise, because, format!("Check the container's logs: {logs}")),
     }
 }
 
@@ -140,16 +145,16 @@ fn out_of_memory(pod: Pod<'_, '_>, status: &Value) -> Finding {
     match limits.into_iter().find_map(|it| it["resources"]["limits"]["memory"].as_str()) {
         Some(limit) => Finding::new(
             Reason::OutOfMemory,
-            format!("container {name} is killed for want of memory, of which it may take {limit}"),
-            "Raise resources.limits.memory, or have it take less",
+            format!("container {name} was OOM-killed; its memory limit is {limit}"),
+            "Raise resources.limits.memory, or reduce the container's memory use",
         ),
         None => Finding::new(
             Reason::OutOfMemory,
             format!(
-                "container {name} is killed because node {} has no more memory",
+                "container {name} was OOM-killed because node {} ran out of memory",
                 pod.node_name()
             ),
-            "Say in resources.requests.memory what it needs, so that it gets a node with room",
+            "Set resources.requests.memory so that the pod is scheduled on a node with enough memory",
         ),
     }
 }
@@ -176,12 +181,12 @@ fn probe(container: &str, kind: &str, message: &str, logs: &str) -> Finding {
         Reason::ProbeFailing,
         format!("the {kind} probe of container {container} fails{why}"),
         format!(
-            "Compare the port, the path and the times of its {kind}Probe with what the program does: {logs}"
+            "Check the port, path and timing of the {kind}Probe against the application's behavior: {logs}"
         ),
     )
 }
 
-/// The newest event of a container that begins so, and is not from before `since`.
+/// Returns the container's newest Event that has the given message prefix and is not older than `since`.
 fn said(
     pod: Pod<'_, '_>,
     status: &Value,

@@ -10,7 +10,7 @@ use crate::Reason;
 use crate::summary::{holds, text};
 use crate::trouble::{Finding, quote, word};
 
-/// More Secrets than this are not looked into.
+/// Maximum number of imagePullSecrets that are inspected.
 const SECRETS_MAX: usize = 16;
 
 const CORRECT_NAME: &str =
@@ -63,7 +63,7 @@ struct Failure<'a> {
     is_mirror: bool,
 }
 
-/// `reason` and `message` are those of the container that waits.
+/// Diagnoses a failed pull. `reason` and `message` come from the container's waiting state.
 pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str) -> Finding {
     let last =
         message.rsplit_once("failed to pull image \"").and_then(|it| it.1.split_once("\": "));
@@ -94,7 +94,7 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
     let failures = failures(answers, host);
     let Some(failure) = decisive(&failures) else {
         let next = if answers.contains(" is not signed by ") {
-            "Sign it (`cosign sign --key`) with a key that imageSignatures has for it in the machines' config"
+            "Sign the image (`cosign sign --key`) with a key that is listed for it under imageSignatures in the machine config"
         } else if answers.contains("no match for platform") {
             "Use an image that is built for this node's architecture"
         } else {
@@ -118,7 +118,7 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
         Cause::Unauthorized if !failure.is_mirror => unauthorized(pod, &image),
         Cause::Dns | Cause::Connection if has_no_dns => {
             let because = format!(
-                "the nameservers of node {} do not answer, so it does not find the registry of {image}",
+                "the nameservers of node {} are not responding, so it cannot resolve the registry of {image}",
                 pod.node_name()
             );
             Finding::new(Reason::NameserversSilent, because, pod.see_node())
@@ -207,11 +207,11 @@ fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
             "Check that the host and port are those of a registry; for a mirror, also check the path of its url and overridePath in the machine config",
         ),
         Cause::Dns => unreachable(
-            "is not reached, because DNS does not resolve its host",
+            "is unreachable because DNS does not resolve its host",
             "Check the host name and the machines' nameservers; behind a proxy, set machine.proxy",
         ),
         Cause::Proxy => unreachable(
-            "is not reached through the proxy",
+            "is unreachable through the proxy",
             "Check the address and credentials in machine.proxy, and that the host exists and the proxy allows it; list an internal registry in machine.proxy.except",
         ),
         Cause::Untrusted => unreachable(
@@ -239,7 +239,7 @@ fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
             "Remove plainHTTP for this host under registries in the machine config",
         ),
         Cause::Connection => unreachable(
-            "is not reached, because the connection failed",
+            "is unreachable because the connection failed",
             "Check that it is running at this host and port and that no firewall blocks it; behind a proxy, set machine.proxy",
         ),
     }
@@ -258,7 +258,7 @@ fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
     let make = |name: &str| {
         format!("`kubectl create secret docker-registry {name} -n {} …`", pod.place.name)
     };
-    let wants = format!("the registry wants a password for {image}");
+    let wants = format!("the registry requires credentials for {image}");
     let tried = pod
         .place
         .said(pod.object, "Failed", |it| text(it, &["message"]).starts_with("Failed to pull"));
@@ -269,13 +269,13 @@ fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
     match named.iter().find(|it| !is_usable(it)) {
         Some(name) => Finding::new(
             Reason::PullSecretMissing,
-            format!("{wants}, and there is no Secret {name} with one"),
-            format!("Make it with {}, or correct imagePullSecrets", make(name)),
+            format!("{wants}, and there is no Secret {name} that contains them"),
+            format!("Create it with {}, or correct imagePullSecrets", make(name)),
         ),
-        // Some registries say the same of what is not there.
+        // Some registries return the same status for a repository that does not exist.
         None if named.is_empty() => Finding::new(
             Reason::PullSecretMissing,
-            format!("{wants}, and no imagePullSecrets are named"),
+            format!("{wants}, and no imagePullSecrets are set"),
             format!(
                 "Check the image's name: many registries also deny access to a repository that does not exist. If it is private, create a Secret with {} and name it in imagePullSecrets",
                 make("NAME")
@@ -283,11 +283,11 @@ fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
         ),
         None if named.iter().any(is_new) => Finding::waiting(
             Reason::Starting,
-            format!("{image} is yet to be pulled with the new Secret"),
+            format!("the pull of {image} has not been retried with the new Secret yet"),
         ),
         None => Finding::new(
             Reason::PullSecretRefused,
-            format!("{wants}, and takes none of Secret {}", named.join(" or ")),
+            format!("{wants}, and does not accept those in Secret {}", named.join(" or ")),
             "Check the image's name, the user and the password in the Secret, and that its server matches the image's host, port and path",
         ),
     }

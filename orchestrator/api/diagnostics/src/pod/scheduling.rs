@@ -1,4 +1,5 @@
-//! Pods without a node. The scheduler says of each node what was first in the way; the cause is what stopped those that came closest.
+//! Diagnosis of unschedulable pods. The scheduler reports the first failed filter of each node. The reported cause is the filter that
+//! rejected the nodes that came closest to fitting.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +14,18 @@ use crate::Reason;
 use crate::summary::{ObjectSummary, changed, condition, mentions, text};
 use crate::trouble::{Finding, between, quote, word};
 
-/// A scheduler that runs has said something by then.
+/// Time within which a running scheduler reports a result.
 const ANSWERS_WITHIN_SECONDS: i64 = 10;
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(super) const OTHER_PORT: &str =
-    "Choose another hostPort, or use a Service in its place, or end the pod that has the port";
+    "Choose another hostPort, use a Service instead, or stop the pod that uses the port";
 
-/// What pods choose a node by.
+/// A node's name, labels and taints.
 pub(crate) struct NodeLabelsAndTaints {
     name: String,
     labels: BTreeMap<String, String>,
-    /// Their keys.
+    /// Taint keys.
     taints: Vec<String>,
 }
 
@@ -34,8 +35,8 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
     let gates: Vec<&str> =
         list_at(spec, &["schedulingGates"]).iter().map(|it| text(it, &["name"])).collect();
     if !gates.is_empty() {
-        let because = format!("the scheduling gate {} is closed", quote(&gates.join(" and ")));
-        let next = "Wait for whoever has set the gate, or take it out of spec.schedulingGates";
+        let because = format!("blocked by scheduling gate {}", quote(&gates.join(" and ")));
+        let next = "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates";
         return Finding {
             next: next.to_owned(),
             ..Finding::waiting(Reason::NotScheduled, because)
@@ -47,14 +48,14 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
             .inquiry
             .is_within(ANSWERS_WITHIN_SECONDS, object::creation_timestamp(pod.object))
         {
-            return Finding::waiting(Reason::Starting, "the scheduler is about to choose one");
+            return Finding::waiting(Reason::Starting, "the scheduler is about to select a node");
         }
         let because =
-            format!("no scheduler named {} has answered", quote(text(spec, &["schedulerName"])));
+            format!("no scheduler named {} has responded", quote(text(spec, &["schedulerName"])));
         return Finding::new(
             Reason::NotScheduled,
             because,
-            "Start that scheduler, or leave schedulerName out",
+            "Start that scheduler, or remove schedulerName",
         );
     }
     let asked: Vec<_> =
@@ -79,7 +80,7 @@ fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
             _ => Finding::new(
                 Reason::NotScheduled,
                 quote(message),
-                "Look at the scheduler, and at its extenders",
+                "Check the scheduler and its extenders",
             ),
         };
     };
@@ -93,14 +94,14 @@ fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
     finding
 }
 
-/// What is in the way on nodes that are open to the pod.
+/// Diagnoses port, resource and inter-pod constraints on otherwise eligible nodes.
 fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
     let has = |words: &str| parts.iter().any(|it| it.contains(words));
     let more = "add a machine";
     if has("free ports") {
         return Some(Finding::new(
             Reason::PortTaken,
-            port_taken(pod, "on every node that would do"),
+            port_taken(pod, "on every eligible node"),
             OTHER_PORT,
         ));
     }
@@ -109,7 +110,7 @@ fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
             pod.containers().filter_map(|it| it["resources"]["requests"][resource].as_str());
         let asked = asked.collect::<Vec<_>>().join(" + ");
         let amount = if asked.is_empty() { "enough".to_owned() } else { format!("{asked} of") };
-        let next = format!("Lower resources.requests.{resource}, end other pods, or {more}");
+        let next = format!("Lower resources.requests.{resource}, stop other pods, or {more}");
         return Some(Finding::new(
             Reason::NoRoom,
             format!("no node has {amount} {resource} left"),
@@ -117,8 +118,8 @@ fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
         ));
     }
     if has("Too many pods") {
-        let next = format!("End other pods, or {more}");
-        return Some(Finding::new(Reason::NoRoom, "the nodes have as many pods as they may", next));
+        let next = format!("Stop other pods, or {more}");
+        return Some(Finding::new(Reason::NoRoom, "the nodes have reached their pod limit", next));
     }
     let rules = [
         ("spread constraints", "topologySpreadConstraints"),
@@ -126,70 +127,67 @@ fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
         ("pod affinity", "podAffinity"),
     ];
     let (_, rule) = rules.into_iter().find(|(words, _)| has(words))?;
-    let next = format!("Loosen the {rule}, run fewer replicas, or {more}");
-    Some(Finding::new(
-        Reason::NoNodeMatches,
-        format!("no node is left by the rules of {rule}"),
-        next,
-    ))
+    let next = format!("Relax the {rule}, run fewer replicas, or {more}");
+    Some(Finding::new(Reason::NoNodeMatches, format!("no node satisfies the {rule}"), next))
 }
 
-/// What its volumes have against nodes that are open to the pod.
+/// Diagnoses volume constraints on otherwise eligible nodes.
 fn by_volumes(parts: &[&str]) -> Option<Finding> {
-    let elsewhere = "Bring that node back, or open it for the pod; to begin anew without the bytes, delete claim and pod";
+    let elsewhere = "Bring that node back online, or make it schedulable for the pod; to start over without the data, delete the PVC \
+     and the pod";
     let causes = [
         (
             "enough free storage",
             Reason::NoRoom,
-            "no node has room for its volume",
-            "Ask for a smaller claim, delete others, or add a disk",
+            "no node has enough free space for its volume",
+            "Request a smaller PVC, delete other PVCs, or add a disk",
         ),
         (
             "max volume count",
             Reason::NoRoom,
-            "the nodes have as many volumes as their driver allows",
-            "End other pods, or add a machine",
+            "the nodes have reached their driver's volume limit",
+            "Stop other pods, or add a machine",
         ),
         (
             "available persistent volumes",
             Reason::NoVolumeMatches,
-            "no node reaches a free volume that will do",
-            "Make a PersistentVolume of the claim's class",
+            "no node can access a matching available PersistentVolume",
+            "Create a PersistentVolume with the PVC's storage class",
         ),
         (
             "ReadWriteOncePod",
             Reason::VolumeBusy,
-            "another pod has its ReadWriteOncePod claim",
-            "End that pod, or run one replica",
+            "another pod uses its ReadWriteOncePod PVC",
+            "Stop that pod, or run one replica",
         ),
         (
             "ReadWriteOnce volume",
             Reason::VolumeBusy,
-            "another node has its ReadWriteOnce volume",
+            "its ReadWriteOnce volume is in use on another node",
             super::RELEASE,
         ),
         (
             "allowedTopologies",
             Reason::NoNodeMatches,
-            "no node is where the class of its claim allows",
-            "Label a node so, or use another class",
+            "no node matches the allowedTopologies of its PVC's StorageClass",
+            "Label a node to match, or use another StorageClass",
         ),
         (
             "CSI driver",
             Reason::NoNodeMatches,
-            "no node has the driver of its volume",
-            "See that the driver's DaemonSet runs",
+            "no node has the CSI driver for its volume",
+            "Check that the driver's DaemonSet is running",
         ),
         (
             "volume node affinity",
             Reason::NoNodeMatches,
-            "its volume is on a node that does not take it",
+            "its volume is on a node that cannot accept the pod",
             elsewhere,
         ),
         (
             "is being made for",
             Reason::NoNodeMatches,
-            "its volume is being made on a node that does not take it",
+            "its volume is being provisioned on a node that cannot accept the pod",
             elsewhere,
         ),
     ];
@@ -198,7 +196,8 @@ fn by_volumes(parts: &[&str]) -> Option<Finding> {
     Some(Finding::new(reason, because, next))
 }
 
-/// No node is open to the pod. Taints are looked at before selectors, so the message also has those of nodes that the pod does not want.
+/// Diagnoses a pod that has no eligible node. The scheduler checks taints before selectors, so its message also lists taints of nodes that
+/// the pod does not select.
 fn closed(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
     let wanted = wanted(pod);
     let taints = parts.iter().filter_map(|part| match *part {
@@ -221,8 +220,8 @@ fn closed(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
         if !is_selective {
             return Finding::new(
                 Reason::NotScheduled,
-                "no node takes such a pod",
-                "Look at the nodes, and at the scheduler's extenders",
+                "no node is eligible",
+                "Check the nodes and the scheduler's extenders",
             );
         }
         let because = match (&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"]) {
@@ -232,41 +231,44 @@ fn closed(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
                     quote(&LabelSelector::from_map(labels).to_string())
                 )
             }
-            _ => "no node is as nodeSelector and nodeAffinity ask".to_owned(),
+            _ => "no node matches the nodeSelector and nodeAffinity".to_owned(),
         };
         Finding::new(
             Reason::NoNodeMatches,
             because,
-            "Correct what the pod asks for, or label a node: `kubectl label node NODE KEY=VALUE`",
+            "Correct the pod's node selection, or label a node: `kubectl label node NODE KEY=VALUE`",
         )
     })
 }
 
-/// `node` has the taint, if that is known and may be told.
+/// Diagnoses an untolerated taint. `node` is a node with the taint, if one is known and the user may see it.
 fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
     let name = node.unwrap_or("NODE");
-    let those = "the nodes that would do";
+    let those = "the matching nodes";
     let state = |reason, how: &str| {
         let next = node.map_or_else(
-            || "Tell an administrator of the cluster".to_owned(),
-            |it| format!("`podium why node/{it}` says more"),
+            || "Contact a cluster administrator".to_owned(),
+            |it| format!("Run `podium why node/{it}` for details"),
         );
         Finding::new(reason, format!("{those} {how}"), next)
     };
     match key {
-        "node.kubernetes.io/unreachable" => state(Reason::NodeDown, "are silent"),
+        "node.kubernetes.io/unreachable" => state(Reason::NodeDown, "are unreachable"),
         NOT_READY => state(Reason::NodeNotReady, "cannot run pods"),
         "node.kubernetes.io/disk-pressure" => state(Reason::DiskFull, "have full disks"),
-        "node.kubernetes.io/memory-pressure" => state(Reason::NodePressure, "are short of memory"),
-        "node.kubernetes.io/pid-pressure" => state(Reason::NodePressure, "are short of processes"),
+        "node.kubernetes.io/memory-pressure" => {
+            state(Reason::NodePressure, "are under memory pressure")
+        }
+        "node.kubernetes.io/pid-pressure" => state(Reason::NodePressure, "are under PID pressure"),
         CORDONED => Finding::new(
             Reason::Cordoned,
             format!("{those} are cordoned"),
-            format!("Open one again: `kubectl uncordon {name}`"),
+            format!("Uncordon a node: `kubectl uncordon {name}`"),
         ),
-        STARTING => {
-            Finding::waiting(Reason::Starting, format!("{those} start their daemons first"))
-        }
+        STARTING => Finding::waiting(
+            Reason::Starting,
+            format!("{those} are starting their daemon pods first"),
+        ),
         _ => {
             let (key, equals) = (word(key), if value.is_empty() { "" } else { "=" });
             Finding::new(
@@ -276,14 +278,14 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
                     word(value)
                 ),
                 format!(
-                    "Give the pod a toleration for {key}, or take the taint away: `kubectl taint node {name} {key}-`"
+                    "Give the pod a toleration for {key}, or remove the taint: `kubectl taint node {name} {key}-`"
                 ),
             )
         }
     }
 }
 
-/// The nodes that a pod's selector and affinity allow, if they may be searched for.
+/// Returns the nodes that match a pod's selector and affinity, or `None` if the search budget is exhausted.
 fn wanted<'a>(pod: Pod<'_, 'a>) -> Option<Vec<&'a NodeLabelsAndTaints>> {
     let inquiry = Some(pod.place.inquiry).filter(|it| it.may_search())?;
     let nodes = inquiry
@@ -294,7 +296,7 @@ fn wanted<'a>(pod: Pod<'_, 'a>) -> Option<Vec<&'a NodeLabelsAndTaints>> {
         spec.get("nodeSelector").map_or_else(LabelSelector::everything, LabelSelector::from_map);
     let required =
         &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    // Comparisons of numbers are no selectors of labels: such a term is taken to allow all.
+    // Label selectors have no numeric comparisons, so such a term is treated as matching every node.
     let term = |term| {
         (
             LabelSelector::from_object(term).unwrap_or_else(|_| LabelSelector::everything()),
@@ -321,13 +323,13 @@ fn marks(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     let labels =
         node.metadata.labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
     let mut taints: Vec<String> = node.spec.taints.iter().map(|it| it.key.to_owned()).collect();
-    // The scheduler does not wait for these to be written.
+    // The scheduler acts on these states before their taints are written.
     taints.extend(node.spec.unschedulable.then(|| CORDONED.to_owned()));
     taints.extend((!node.is("Ready")).then(|| NOT_READY.to_owned()));
     NodeLabelsAndTaints { name: node.name().to_owned(), labels: labels.collect(), taints }
 }
 
-/// That a port of the pod is taken `somewhere`, and by whom if the asker may know.
+/// Describes a hostPort conflict at `somewhere`, and names the conflicting pod if the user may see it.
 pub(super) fn port_taken(pod: Pod<'_, '_>, somewhere: &str) -> String {
     let message = text(pod.object, &["status", "message"]);
     if message.contains("the machine's own") {

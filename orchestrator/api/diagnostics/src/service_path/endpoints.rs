@@ -1,4 +1,4 @@
-//! From a port of the Service to its endpoints: which are chosen, which of those the policies allow, and how their nodes are.
+//! Connectivity trace from a Service port to its endpoints: endpoint selection, NetworkPolicies and node health.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,13 +16,13 @@ use super::Outcome::{Ends, Partly, Unknown};
 use super::{PathTrace, Stage, addresses, has_ended, listed};
 use crate::summary::{condition, holds, text};
 
-/// Where each node has the API for its pods.
+/// The port on which each node serves the API to its pods.
 const API_PORT: u16 = 6443;
 
-/// An endpoint that gets connections.
+/// An endpoint that receives connections.
 struct Server<'a> {
     at: SocketAddr,
-    /// Empty if it is on none.
+    /// Empty if the endpoint is not on a node.
     node: String,
     pod: Option<&'a Value>,
 }
@@ -57,13 +57,14 @@ impl<'a> PathTrace<'a> {
     fn own_api(&mut self, from: IpAddr) -> Vec<Server<'a>> {
         self.passes(
             Stage::Endpoints,
-            format!("{} answers itself, at its own address among the pods", self.home()),
+            format!("{} serves the API locally, at its address in the pod network", self.home()),
         );
         let Some(address) = self.home_address(from.is_ipv6()) else {
             self.say(
                 Stage::Egress,
                 Unknown,
-                "you may not read nodes, so that address is not known".to_owned(),
+                "the node's address is unknown because you are not allowed to read nodes"
+                    .to_owned(),
                 String::new(),
             );
             return Vec::new();
@@ -98,23 +99,23 @@ impl<'a> PathTrace<'a> {
                 Stage::Endpoints,
                 Ends,
                 said,
-                format!("Run one of its pods on {home}, or set the policy to Cluster"),
+                format!("Run one of the Service's pods on {home}, or set internalTrafficPolicy to Cluster"),
             );
         } else if servers.is_empty() {
             let said = if all.is_empty() {
-                "it has no endpoint".to_owned()
+                "the Service has no endpoints".to_owned()
             } else {
                 format!("none of its {} endpoints is ready", all.len())
             };
             let next = format!(
-                "Ask `podium why service/{} -n {}`",
+                "Run `podium why service/{} -n {}`",
                 object::name(service),
                 object::namespace(service)
             );
             self.say(Stage::Endpoints, Ends, said, next);
         } else {
             let why = match choice {
-                SelectionReason::Ending => "they are ending, but no other is ready".to_owned(),
+                SelectionReason::Ending => "terminating, but no other endpoint is ready".to_owned(),
                 _ if policy == Some("Local") => {
                     format!("ready on {home}, as its internalTrafficPolicy is Local")
                 }
@@ -163,7 +164,7 @@ impl<'a> PathTrace<'a> {
         judge(&self.policies, &party(&self.facts.pod, from), &to, protocol, server.at.port())
     }
 
-    /// Those that the policies of one end let pass.
+    /// Returns the endpoints that the egress or ingress policies allow.
     fn allowed(
         &mut self,
         stage: Stage,
@@ -174,7 +175,7 @@ impl<'a> PathTrace<'a> {
             self.say(
                 stage,
                 Unknown,
-                "you may not read the NetworkPolicies of both namespaces".to_owned(),
+                "you are not allowed to read the NetworkPolicies of both namespaces".to_owned(),
                 String::new(),
             );
             return servers;
@@ -203,7 +204,7 @@ impl<'a> PathTrace<'a> {
             let (said, next) = self.denial(stage, &isolating, &denied);
             self.say(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
         } else if allowing.is_empty() {
-            self.passes(stage, "no policy is in the way".to_owned());
+            self.passes(stage, "no policy restricts this traffic".to_owned());
         } else {
             self.passes(stage, format!("networkpolicy {} allows it", listed(&allowing)));
         }
@@ -221,12 +222,12 @@ impl<'a> PathTrace<'a> {
         let namespace = object::namespace(owner);
         (
             format!(
-                "networkpolicy {} of {namespace} drops what goes to {}",
+                "networkpolicy {} in {namespace} drops traffic to {}",
                 listed(policies),
                 names(denied)
             ),
             format!(
-                "Add a rule in {namespace} for {rule}, at port {port}: it is the endpoint's port that counts, not the Service's"
+                "Add a rule in {namespace} for {rule} on port {port}; policies match the endpoint's port, not the Service's"
             ),
         )
     }
@@ -240,20 +241,25 @@ impl<'a> PathTrace<'a> {
         if by_node.remove("").is_some() {
             self.passes(
                 Stage::Node,
-                format!("endpoints that are on no node are reached by the routes of {home}"),
+                format!("endpoints that are not on a node are reached through the routing table of {home}"),
             );
         }
         if by_node.remove(home).is_some() {
             self.passes(
                 Stage::Node,
-                format!("what goes to endpoints on {home} stays on that machine"),
+                format!("traffic to endpoints on {home} stays on that machine"),
             );
         }
         if by_node.is_empty() {
             return;
         }
         if self.facts.nodes.is_none() {
-            self.say(Stage::Node, Unknown, "you may not read nodes".to_owned(), String::new());
+            self.say(
+                Stage::Node,
+                Unknown,
+                "you are not allowed to read nodes".to_owned(),
+                String::new(),
+            );
             return;
         }
         let away = by_node.values().sum::<usize>();
@@ -264,7 +270,7 @@ impl<'a> PathTrace<'a> {
                 continue;
             };
             let outcome = if is_cut_off && behind == servers.len() { Ends } else { Partly };
-            self.say(Stage::Node, outcome, said, format!("Ask `podium why node/{node}`"));
+            self.say(Stage::Node, outcome, said, format!("Run `podium why node/{node}`"));
         }
         let is_hidden = |name: &str| {
             self.node(name).is_some_and(|it| object::label(it, BEHIND_NAT) == Some("true"))
@@ -273,7 +279,7 @@ impl<'a> PathTrace<'a> {
             well.into_iter().partition(|node| is_hidden(home) && is_hidden(node));
         if !hidden.is_empty() {
             let said = format!(
-                "{home} and {} are behind NAT, and reach each other only if it is the same one",
+                "{home} and {} are behind NAT, and can reach each other only if they share the NAT gateway",
                 listed(&hidden)
             );
             self.say(Stage::Node, Unknown, said, String::new());
@@ -286,7 +292,7 @@ impl<'a> PathTrace<'a> {
         }
     }
 
-    /// What is wrong with the way through a node, and whether nothing passes there.
+    /// Returns a node's network problem, if any: whether it blocks all traffic, and a description.
     fn fault(&self, name: &str) -> Option<(bool, String)> {
         let Some(node) = self.node(name) else {
             return Some((true, format!("there is no node {name}")));
@@ -294,10 +300,10 @@ impl<'a> PathTrace<'a> {
         let told = |condition: &Value| text(condition, &["message"]).to_owned();
         let ready = condition(node, "Ready");
         if ready["status"] == "Unknown" {
-            return Some((true, format!("{name} is not heard: {}", told(ready))));
+            return Some((true, format!("{name} is unreachable: {}", told(ready))));
         }
         if let Some(it) = holds(node, "NetworkUnavailable") {
-            return Some((true, format!("{name} has no network for pods: {}", told(it))));
+            return Some((true, format!("the pod network of {name} is unavailable: {}", told(it))));
         }
         if let Some(it) = holds(node, "MTUTooLarge") {
             return Some((false, format!("large packets of {name} may be lost: {}", told(it))));

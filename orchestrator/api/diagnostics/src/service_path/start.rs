@@ -1,4 +1,4 @@
-//! From the pod to the Service's address and port.
+//! First stages of a connectivity trace: the client pod, DNS and the Service port.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,13 +11,13 @@ use super::Outcome::{Ends, Unknown};
 use super::{PathTrace, Stage, addresses, has_ended, listed};
 use crate::summary::text;
 
-/// As kubectl shows it.
+/// Formats a port as kubectl does.
 fn shown(port: &ServicePort) -> String {
     format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"))
 }
 
 impl PathTrace<'_> {
-    /// Whether it has a network.
+    /// Checks that the client pod has a network.
     pub(super) fn pod(&mut self) -> bool {
         let pod = &self.facts.pod;
         let (name, namespace) = (object::name(pod), object::namespace(pod));
@@ -25,16 +25,16 @@ impl PathTrace<'_> {
         if own.is_empty() || has_ended(pod) {
             let said = format!(
                 "pod/{name} {}",
-                if has_ended(pod) { "has ended" } else { "has no address yet" }
+                if has_ended(pod) { "has terminated" } else { "has no address yet" }
             );
-            self.say(Stage::Pod, Ends, said, format!("Ask `podium why pod/{name} -n {namespace}`"));
+            self.say(Stage::Pod, Ends, said, format!("Run `podium why pod/{name} -n {namespace}`"));
             return false;
         }
         self.passes(Stage::Pod, format!("pod/{name} is {} on {}", own.join(" and "), self.home()));
         true
     }
 
-    /// Whether the way goes on inside the cluster.
+    /// Checks DNS resolution. Returns whether the destination is inside the cluster.
     pub(super) fn name(&mut self) -> bool {
         let (pod, service) = (&self.facts.pod, &self.facts.service);
         let name =
@@ -43,13 +43,13 @@ impl PathTrace<'_> {
         let policy = text(pod, &["spec", "dnsPolicy"]);
         if policy == "None" {
             let said =
-                format!("whether {name} is found is up to the name servers of the pod's dnsConfig");
+                format!("resolution of {name} depends on the nameservers in the pod's dnsConfig");
             self.say(Stage::Name, Unknown, said, String::new());
         } else if policy == "Default"
             || (pod["spec"]["hostNetwork"] == true && policy != "ClusterFirstWithHostNet")
         {
             let said = format!(
-                "{name} is not found: with dnsPolicy {policy} this pod asks its machine's name servers"
+                "{name} does not resolve: with dnsPolicy {policy}, the pod uses its node's nameservers"
             );
             self.say(
                 Stage::Name,
@@ -59,15 +59,15 @@ impl PathTrace<'_> {
             );
         } else if let Some(policies) = self.kept_from_names() {
             let said = format!(
-                "{name} is not found: networkpolicy {} lets the pod ask no name server",
+                "{name} does not resolve: networkpolicy {} blocks the pod's DNS queries",
                 listed(&policies)
             );
-            let next = "Add a rule for egress to port 53 of UDP and TCP, at the pods `k8s-app: kube-dns` of kube-system";
+            let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
             self.say(Stage::Name, Ends, said, next.to_owned());
         } else {
             let is = match text(service, &["spec", "clusterIP"]) {
                 _ if is_alias => format!(
-                    "another name for {}, which is not followed",
+                    "an alias for {}, which is not traced",
                     text(service, &["spec", "externalName"])
                 ),
                 "None" => "the addresses of its ready endpoints".to_owned(),
@@ -78,7 +78,7 @@ impl PathTrace<'_> {
         !is_alias
     }
 
-    /// The policies that keep the pod from the DNS address.
+    /// Returns the NetworkPolicies that block the pod's access to the cluster DNS.
     fn kept_from_names(&self) -> Option<Vec<String>> {
         let pod = &self.facts.pod;
         let client = ConnectionEnd::pod(
@@ -95,13 +95,13 @@ impl PathTrace<'_> {
         }
     }
 
-    /// Those that are asked about.
+    /// Returns the Service ports to trace.
     pub(super) fn ports(&mut self) -> Vec<ServicePort> {
         let all = list_at(&self.facts.service, &["spec", "ports"]).iter();
         let all: Vec<ServicePort> = all.filter_map(|port| object::from_value(port).ok()).collect();
         let Some(asked) = &self.facts.port else {
             if all.is_empty() {
-                let said = "the Service names no port, so there is none to follow".to_owned();
+                let said = "the Service defines no ports to trace".to_owned();
                 self.say(Stage::Port, Unknown, said, String::new());
             }
             return all;
@@ -112,7 +112,7 @@ impl PathTrace<'_> {
         let meant: Vec<ServicePort> = all.iter().filter(is_meant).cloned().collect();
         if meant.is_empty() {
             let next = format!(
-                "Add it to the Service, or connect to one that it has: {}",
+                "Add the port to the Service, or connect to an existing one: {}",
                 listed(&all.iter().map(shown).collect::<Vec<_>>())
             );
             self.say(Stage::Port, Ends, format!("the Service has no port {asked}"), next);
@@ -120,25 +120,26 @@ impl PathTrace<'_> {
         meant
     }
 
-    /// The address from which the pod connects: of the first of the Service's families that it has.
+    /// Returns the pod's source address, in the first of the Service's IP families that the pod has.
     pub(super) fn port(&mut self, port: &ServicePort) -> Option<IpAddr> {
         let families = list_at(&self.facts.service, &["spec", "ipFamilies"]);
         let mut own = families.iter().filter_map(|family| {
             addresses(&self.facts.pod).find(|it| it.is_ipv6() == (family == "IPv6"))
         });
         let Some(from) = own.next() else {
-            let said = format!("{} is of IPv6 alone, and the pod has no such address", shown(port));
+            let said = format!("{} is IPv6-only, and the pod has no IPv6 address", shown(port));
             self.say(
                 Stage::Port,
                 Ends,
                 said,
-                "Make the pod anew: it was made before the cluster had IPv6".to_owned(),
+                "Recreate the pod: it was created before IPv6 was enabled in the cluster"
+                    .to_owned(),
             );
             return None;
         };
         self.passes(
             Stage::Port,
-            format!("{} is a port of the Service, asked from {from}", shown(port)),
+            format!("{} is a port of the Service; the source address is {from}", shown(port)),
         );
         Some(from)
     }

@@ -11,7 +11,7 @@ fn node(name: &str, part: u8) -> Value {
         "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-/// A client on n1, and port 80 of a Service that leads to port 8080 of `a` on n2 and `b` on n3.
+/// A client on n1, and a Service whose port 80 targets port 8080 of `a` on n2 and `b` on n3.
 fn facts() -> PathInputs {
     let endpoints = json!([{"addresses": ["10.244.2.2"], "nodeName": "n2"}, {"addresses": ["10.244.3.2"], "nodeName": "n3"}]);
     PathInputs {
@@ -35,7 +35,7 @@ fn policy(app: &str, direction: &str, port: u16) -> Option<Vec<Value>> {
     Some(vec![json!({"metadata": {"name": "wall", "namespace": "shop"}, "spec": spec})])
 }
 
-/// All that does not simply pass; whatever is wrong says what to do.
+/// Returns the steps that do not pass, and asserts that every failure has a remedy.
 fn remarks(change: impl FnOnce(&mut PathInputs)) -> Vec<(Stage, Outcome)> {
     let mut facts = facts();
     change(&mut facts);
@@ -49,7 +49,7 @@ fn remarks(change: impl FnOnce(&mut PathInputs)) -> Vec<(Stage, Outcome)> {
 }
 
 #[test]
-fn an_open_way_passes_every_stage_and_names_the_endpoints() {
+fn trace_of_open_path_passes_every_stage_and_lists_endpoints() {
     use Stage::{Egress, Endpoints, Ingress, Name, Node, Pod, Port};
     let steps = walk(&facts());
     assert_eq!(
@@ -61,7 +61,7 @@ fn an_open_way_passes_every_stage_and_names_the_endpoints() {
 }
 
 #[test]
-fn the_way_ends_before_the_endpoints_where_pod_name_or_port_are_missing() {
+fn trace_fails_early_on_missing_pod_ip_dns_or_port() {
     assert_eq!(remarks(|it| it.pod["status"] = json!({})), [(Stage::Pod, Ends)]);
     assert_eq!(remarks(|it| it.pod["spec"]["hostNetwork"] = json!(true)), [(Stage::Name, Ends)]);
     assert_eq!(remarks(|it| it.port = Some("8080".to_owned())), [(Stage::Port, Ends)]);
@@ -77,7 +77,7 @@ fn the_way_ends_before_the_endpoints_where_pod_name_or_port_are_missing() {
 }
 
 #[test]
-fn policies_are_asked_about_names_and_about_the_endpoints_port() {
+fn trace_checks_policies_for_dns_and_the_target_port() {
     assert_eq!(remarks(|it| it.policies = policy("client", "Egress", 8080)), [(Stage::Name, Ends)]);
     assert_eq!(remarks(|it| it.policies = policy("client", "Egress", 53)), [(Stage::Egress, Ends)]);
     assert_eq!(remarks(|it| it.policies = policy("a", "Ingress", 80)), [(Stage::Ingress, Partly)]);
@@ -85,7 +85,7 @@ fn policies_are_asked_about_names_and_about_the_endpoints_port() {
 }
 
 #[test]
-fn a_silent_node_loses_what_goes_to_it_or_comes_from_it() {
+fn trace_reports_unreachable_source_and_destination_nodes() {
     for (index, outcome) in [(0, Ends), (1, Partly)] {
         let silent = |it: &mut PathInputs| {
             it.nodes.as_mut().expect("nodes")[index]["status"]["conditions"][0]["status"] =
@@ -96,7 +96,7 @@ fn a_silent_node_loses_what_goes_to_it_or_comes_from_it() {
 }
 
 #[test]
-fn what_may_not_be_read_is_not_called_open() {
+fn trace_reports_unknown_for_unreadable_policies_and_nodes() {
     let blind = remarks(|it| (it.policies, it.nodes) = (None, None));
     assert_eq!(
         blind,
@@ -105,7 +105,7 @@ fn what_may_not_be_read_is_not_called_open() {
 }
 
 #[test]
-fn the_api_is_at_the_pods_own_node() {
+fn trace_to_api_service_targets_the_clients_node() {
     let api = json!({"name": "kubernetes", "namespace": "default"});
     let steps = walk(&PathInputs {
         service: json!({"metadata": api, "spec": facts().service["spec"]}),
@@ -114,6 +114,6 @@ fn the_api_is_at_the_pods_own_node() {
     });
     assert_eq!(
         steps.last().map(|it| it.said.as_str()),
-        Some("networkpolicy wall of shop drops what goes to 10.244.1.1:6443")
+        Some("networkpolicy wall in shop drops traffic to 10.244.1.1:6443")
     );
 }

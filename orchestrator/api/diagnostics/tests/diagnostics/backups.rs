@@ -1,4 +1,4 @@
-//! Backups.
+//! Tests of backup diagnoses.
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;
@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::fixture::{Fixture, condition, ready, says};
 
 #[test]
-fn a_backup_that_cannot_be_restored_is_a_trouble() {
+fn unrestorable_backup_is_reported() {
     let mut world = Fixture::with(ready());
     let plan = |rehearsed: &str| {
         let said = [

@@ -1,4 +1,4 @@
-//! A namespace that has too much to read.
+//! Tests of the per-namespace read budget of diagnostics.
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;
@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::fixture::{Fixture, NO_TAG, says, unpulled};
 
 #[test]
-fn a_namespace_spends_only_its_own_budget_and_says_so() {
+fn read_budget_is_per_namespace_and_exhaustion_is_reported() {
     let mut world = Fixture::new(16);
     let mut large = unpulled(NO_TAG);
     large["spec"]["containers"][0]["args"] = json!(["x".repeat(256 << 10)]);
@@ -30,5 +30,5 @@ fn a_namespace_spends_only_its_own_budget_and_says_so() {
     assert_eq!(reason("service.last"), Some(Reason::ImageNotFound));
     let is_true = |it: Reason| matches!(it, Reason::ImageNotFound | Reason::Incomplete);
     assert!(listed.iter().all(|it| is_true(it.2)), "{listed:?}");
-    says(&world.at("namespace.shop"), Reason::Incomplete, "incomplete", "Ask for one");
+    says(&world.at("namespace.shop"), Reason::Incomplete, "incomplete", "Query a single");
 }

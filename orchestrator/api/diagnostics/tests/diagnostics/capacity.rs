@@ -1,4 +1,4 @@
-//! A cluster that outgrows its leader, or its pod network.
+//! Tests of diagnoses for an overloaded leader and pod CIDR exhaustion.
 
 use podium_diagnostics::{DiagnosisContext, Reason};
 use podium_types::kind::resources;
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::fixture::Fixture;
 
 #[test]
-fn everybody_hears_that_the_leader_is_behind_and_who_sees_all_by_how_much() {
+fn leader_backlog_is_public_but_its_size_needs_cluster_access() {
     let mut world = Fixture::new(0);
     let lease = json!({"metadata": {"annotations": {BEHIND: "by 7 s"}}});
     world.put(resources::LEASES, "kube-system/podium-leader", lease);
@@ -19,14 +19,14 @@ fn everybody_hears_that_the_leader_is_behind_and_who_sees_all_by_how_much() {
 }
 
 #[test]
-fn a_pod_network_is_told_of_before_it_is_full() {
+fn pod_network_warns_before_it_is_full() {
     let mut world = Fixture::new(0);
     for nodes in 4..=16 {
         world.node(&format!("n{nodes}"), &json!({}), &[]);
         let look = DiagnosisContext { pod_network: "10.244.0.0/20".parse().ok(), ..world.look() };
         let told = look.at("kube-system", "cluster.pod-network").expect("a part of the cluster");
         assert_eq!(told.reason, if nodes < 15 { Reason::Fine } else { Reason::PodNetworkFull });
-        assert!(told.cause.contains(&format!("{nodes} of the 16 parts")), "{}", told.cause);
+        assert!(told.cause.contains(&format!("{nodes} of the 16 pod CIDRs")), "{}", told.cause);
         assert_eq!(look.survey("").troubles.contains(&told), nodes >= 15);
     }
 }

@@ -1,4 +1,4 @@
-//! Machines, voters, upgrades, and what the API depends on.
+//! Tests of diagnoses for machines, voters, upgrades, webhooks and APIServices.
 
 use podium_diagnostics::{DiagnosisContext, LookupError, Reason, Severity};
 use podium_types::kind::resources;
@@ -9,7 +9,7 @@ use crate::fixture::{Fixture, NO_TAG, ago, condition, ready, says, unpulled};
 const N2: &str = "kube-system/node.n2";
 
 #[test]
-fn what_a_node_says_of_itself_gets_a_next_step() {
+fn node_problem_conditions_have_remedies() {
     for (kind, reason, next) in [
         ("DiskPressure", Reason::DiskFull, "spec.nodeName=n2"),
         ("DiskSlow", Reason::DiskSlow, "kubectl drain n2"),
@@ -30,7 +30,7 @@ fn what_a_node_says_of_itself_gets_a_next_step() {
 }
 
 #[test]
-fn nodes_that_say_the_same_are_one_trouble() {
+fn nodes_with_the_same_problem_share_one_diagnosis() {
     let mut world = Fixture::new(0);
     for name in ["n1", "n2", "n3"] {
         world.node(
@@ -45,7 +45,7 @@ fn nodes_that_say_the_same_are_one_trouble() {
 }
 
 #[test]
-fn a_silent_node_is_a_voter_a_worker_or_on_its_way_to_another_version() {
+fn unreachable_node_is_classified_as_voter_worker_or_upgrading() {
     let mut world = Fixture::new(0);
     let silent = [condition("Ready", "Unknown", ""), condition("DiskSlow", "True", "old")];
     world.node("n2", &json!({}), &silent);
@@ -59,7 +59,7 @@ fn a_silent_node_is_a_voter_a_worker_or_on_its_way_to_another_version() {
         );
     }
     world.put(resources::MACHINES, "n2", json!({}));
-    says(&world.at(N2), Reason::NodeDown, "Node n2 is silent", "power");
+    says(&world.at(N2), Reason::NodeDown, "Node n2 is unreachable", "power");
     let annotations = json!({"podium.dev/cordoned-by": "upgrade"});
     world.put(
         resources::NODES,
@@ -70,7 +70,7 @@ fn a_silent_node_is_a_voter_a_worker_or_on_its_way_to_another_version() {
 }
 
 #[test]
-fn without_a_leader_nothing_is_said_to_be_fine() {
+fn leaderless_cluster_reports_nothing_as_healthy() {
     let world = Fixture::with(ready());
     let look =
         DiagnosisContext { leaderless: Some((world.look().now, "n2, n3 missing")), ..world.look() };
@@ -86,7 +86,7 @@ fn without_a_leader_nothing_is_said_to_be_fine() {
 }
 
 #[test]
-fn machines_are_hidden_from_who_sees_one_namespace() {
+fn machines_are_hidden_from_namespace_scoped_users() {
     let mut world = Fixture::new(0);
     world.node("n2", &json!({}), &[condition("DiskSlow", "True", "")]);
     assert_eq!(world.tenant().survey("kube-system").troubles, []);
@@ -99,7 +99,7 @@ fn machines_are_hidden_from_who_sees_one_namespace() {
 }
 
 #[test]
-fn a_drain_is_blocked_by_the_budget_of_a_pod_that_is_there() {
+fn drain_is_blocked_by_the_pdb_of_a_pod_on_the_node() {
     let mut world = Fixture::with(ready());
     let budget = json!({
         "spec": {"selector": {"matchLabels": {"app": "web"}}},
@@ -121,7 +121,7 @@ fn a_drain_is_blocked_by_the_budget_of_a_pod_that_is_there() {
 }
 
 #[test]
-fn webhooks_and_api_services_are_followed_to_their_pods() {
+fn webhook_and_api_service_failures_are_traced_to_pods() {
     let mut world = Fixture::with(unpulled(NO_TAG));
     let service = json!({"namespace": "shop", "name": "web"});
     let hooks = json!({"webhooks": [{"name": "a.io", "failurePolicy": "Fail", "clientConfig": {"service": service}}]});
@@ -152,7 +152,7 @@ fn webhooks_and_api_services_are_followed_to_their_pods() {
 }
 
 #[test]
-fn an_upgrade_tells_the_worst_of_what_it_waits_for() {
+fn upgrade_reports_its_most_severe_blocker() {
     let name = "kube-system/clusterupgrade.cluster";
     let mut world = Fixture::new(0);
     says(&world.at(name), Reason::Fine, "No upgrade", "");
@@ -190,7 +190,7 @@ fn an_upgrade_tells_the_worst_of_what_it_waits_for() {
 }
 
 #[test]
-fn a_namespace_that_does_not_end_names_the_finalizer_and_nothing_else() {
+fn stuck_terminating_namespace_reports_only_its_finalizer() {
     let mut world = Fixture::with(unpulled(NO_TAG));
     let conditions = [
         condition(

@@ -1,4 +1,4 @@
-//! Objects as the cluster writes them, at noon.
+//! Cluster state fixtures for diagnostics tests, with the clock fixed at noon.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub(crate) fn owned(kind: &str, name: &str) -> Value {
     json!([{"kind": kind, "name": name, "controller": true}])
 }
 
-/// Of the Deployment `web`, on n1, with one container of this status.
+/// A pod of the Deployment `web` on n1, with one container that has this status.
 pub(crate) fn pod(status: &Value) -> Value {
     let mut container =
         json!({"name": "main", "image": "shop:1", "imageID": "shop@1", "ready": false});
@@ -57,7 +57,7 @@ pub(crate) fn waiting(reason: &str, message: &str) -> Value {
     pod(&json!({"imageID": "", "state": {"waiting": {"reason": reason, "message": message}}}))
 }
 
-/// One whose registry has answered so.
+/// A pod whose image pull failed with this registry response.
 pub(crate) fn unpulled(answer: &str) -> Value {
     let failure = format!("failed to pull image \"docker.io/library/shop:1\": {answer}");
     waiting(
@@ -69,7 +69,7 @@ pub(crate) fn unpulled(answer: &str) -> Value {
 pub(crate) const NO_TAG: &str = "docker.io: manifest library/shop:1 not found: manifest unknown";
 
 impl Fixture {
-    /// Three voters, and the Deployment `web` in `shop`, which wants so many pods and has none.
+    /// Three voters, and the Deployment `web` in `shop` with `replicas` desired pods and no actual ones.
     pub(crate) fn new(replicas: usize) -> Self {
         let mut world = Self::default();
         for name in ["n1", "n2", "n3"] {
@@ -88,14 +88,14 @@ impl Fixture {
         world
     }
 
-    /// The same with one pod, `a`.
+    /// The default cluster with one pod, `a`.
     pub(crate) fn with(pod: Value) -> Self {
         let mut world = Self::new(1);
         world.put(resources::PODS, "shop/a", pod);
         world
     }
 
-    /// Its uid is its name.
+    /// Stores an object, with its name as its UID.
     pub(crate) fn put(&mut self, resource: GroupResource, path: &str, mut object: Value) {
         let (namespace, name) = path.split_once('/').unwrap_or(("", path));
         let metadata = object::metadata_mut(&mut object);
@@ -106,7 +106,7 @@ impl Fixture {
         self.0.insert(object::key_of(resource, &object).storage_key(), object.to_string().into());
     }
 
-    /// Ready, unless the conditions say otherwise.
+    /// Adds a node that is Ready unless `conditions` overrides that.
     pub(crate) fn node(&mut self, name: &str, spec: &Value, conditions: &[Value]) {
         let mut conditions = conditions.to_vec();
         if conditions.iter().all(|it| it["type"] != "Ready") {
@@ -116,7 +116,7 @@ impl Fixture {
         self.put(resources::NODES, name, node);
     }
 
-    /// About an object in `shop`, and its container if it has one.
+    /// Adds an Event about an object in `shop`, and about its container if it has one.
     pub(crate) fn event(&mut self, about: &str, reason: &str, message: &str, seconds: i64) {
         let event = json!({
             "involvedObject": {"uid": about, "fieldPath": "spec.containers{main}"}, "reason": reason, "message": message,
@@ -141,7 +141,7 @@ impl Fixture {
         DiagnosisContext { sees_all: false, ..self.look() }
     }
 
-    /// Of `deployment.web` in `shop`, or of `kube-system/node.n1`.
+    /// Returns a diagnosis by name: `deployment.web` (in `shop`) or `kube-system/node.n1`.
     #[track_caller]
     pub(crate) fn at(&self, path: &str) -> Trouble {
         let (namespace, name) = path.split_once('/').unwrap_or(("shop", path));
@@ -158,7 +158,7 @@ impl Fixture {
     }
 }
 
-/// The reason, and words of the cause and of the next step.
+/// Asserts the reason, and substrings of the cause and the remedy.
 #[track_caller]
 pub(crate) fn says(trouble: &Trouble, reason: Reason, cause: &str, next: &str) {
     assert!(

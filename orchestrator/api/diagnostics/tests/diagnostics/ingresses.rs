@@ -1,4 +1,4 @@
-//! Ingresses, Gateways and routes.
+//! Tests of diagnoses for Ingresses, Gateways and routes.
 
 use podium_diagnostics::Reason;
 use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS, HTTP_ROUTES, SECRET_TYPE};

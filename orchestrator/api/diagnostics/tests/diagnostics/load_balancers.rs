@@ -1,4 +1,4 @@
-//! Load balancers.
+//! Tests of LoadBalancer Service diagnoses.
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::fixture::{Fixture, condition, ready, says};
 
 #[test]
-fn a_load_balancer_says_why_it_has_no_address_or_nobody_announces_it() {
+fn load_balancer_reports_missing_or_unannounced_address() {
     let mut world = Fixture::with(ready());
     let slice = json!({
         "metadata": {"labels": {"kubernetes.io/service-name": "web"}},
@@ -20,7 +20,7 @@ fn a_load_balancer_says_why_it_has_no_address_or_nobody_announces_it() {
         world.put(resources::SERVICES, "shop/web", service);
     };
     serve(&mut world, json!({}));
-    says(&world.at("service.web"), Reason::NoAddress, "no AddressPool is for it", "AddressPool");
+    says(&world.at("service.web"), Reason::NoAddress, "no AddressPool selects it", "AddressPool");
     serve(&mut world, json!({"conditions": [condition(GIVEN, "False", "192.0.2.7 is in use")]}));
     says(&world.at("service.web"), Reason::NoAddress, "192.0.2.7 is in use", "addresspools");
     serve(&mut world, json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.8"}]}}));
@@ -28,7 +28,12 @@ fn a_load_balancer_says_why_it_has_no_address_or_nobody_announces_it() {
     let given =
         |nodes| json!({"spec": {"service": {"uid": "web"}, "announce": "Link", "nodes": nodes}});
     world.put(resources::ANNOUNCEMENTS, "192.0.2.8", given(json!([])));
-    says(&world.at("service.web"), Reason::NotAnnounced, "a link in its network", "addresses");
+    says(
+        &world.at("service.web"),
+        Reason::NotAnnounced,
+        "an interface in that subnet",
+        "addresses",
+    );
     world.put(resources::ANNOUNCEMENTS, "192.0.2.8", given(json!(["n1"])));
     assert_eq!(world.listed(), []);
 }

@@ -1,4 +1,5 @@
-//! Faults as the cluster writes them down, and what is said of them. That it does write so, the campaign `troubles` shows.
+//! Tests of diagnoses against fixtures of faulty cluster state. The end-to-end suite `troubles` verifies that a real cluster produces such
+//! state.
 
 mod backups;
 mod budget;
@@ -13,8 +14,8 @@ mod quarantine;
 mod workloads;
 
 #[test]
-fn every_reason_has_a_row_in_the_page() {
-    let page = include_str!("../../../../../docs/why.md");
+fn every_reason_is_documented() {
+    let page = include_str!("../../../../../docs/reference/troubleshooting.md");
     for reason in podium_diagnostics::Reason::ALL {
         let word = format!("`{}`", reason.as_str());
         assert!(page.lines().any(|row| row.starts_with('|') && row.contains(&word)), "{word}");

@@ -1,4 +1,4 @@
-//! From the scheduler to the probes.
+//! Tests of pod diagnoses, from scheduling to probes.
 
 use podium_diagnostics::{Reason, Severity};
 use podium_types::kind::resources;
@@ -24,11 +24,11 @@ fn crashed(code: i64, reason: &str) -> Value {
 }
 
 #[test]
-fn the_registrys_answer_says_what_is_wrong_with_an_image() {
+fn registry_response_determines_the_pull_diagnosis() {
     let refused = "docker.io: manifest library/shop:1: Connection refused (os error 111)";
     for (answer, reason, cause, next) in [
         (NO_TAG, Reason::ImageNotFound, "the registry has no image shop:1", "kubectl set image"),
-        (refused, Reason::RegistryUnreachable, "is not reached", "host"),
+        (refused, Reason::RegistryUnreachable, "is unreachable", "host"),
         (
             "r: tls: failed to verify certificate: expired",
             Reason::RegistryUnreachable,
@@ -95,7 +95,7 @@ fn mirror_without_the_image_does_not_hide_an_unreachable_registry() {
 }
 
 #[test]
-fn a_pull_that_is_tried_again_is_still_known_to_fail() {
+fn pull_failure_is_still_reported_during_a_retry() {
     let mut world = Fixture::with(waiting("ContainerCreating", ""));
     world.event("a", "Failed", &format!("Failed to pull image \"shop:0\": {NO_TAG}"), 20);
     assert_eq!(world.at("pod.a").severity, Severity::Waiting, "that was another image");
@@ -104,7 +104,7 @@ fn a_pull_that_is_tried_again_is_still_known_to_fail() {
 }
 
 #[test]
-fn a_pull_secret_is_missing_then_new_then_wrong() {
+fn pull_secret_is_reported_as_missing_then_new_then_rejected() {
     let mut pod = unpulled("r: manifest shop:1: 401: authentication required");
     pod["spec"]["imagePullSecrets"] = json!([{"name": "login"}]);
     let mut world = Fixture::with(pod);
@@ -124,7 +124,7 @@ fn a_pull_secret_is_missing_then_new_then_wrong() {
 }
 
 #[test]
-fn a_registry_is_not_found_without_nameservers() {
+fn pull_failure_is_attributed_to_unresponsive_nameservers() {
     let mut world = Fixture::with(unpulled("docker.io: manifest library/shop:1: timed out"));
     let mut silent =
         condition("NameserversSilent", "True", "its nameserver 10.0.0.1 does not answer");
@@ -137,7 +137,7 @@ fn a_registry_is_not_found_without_nameservers() {
 }
 
 #[test]
-fn what_variables_and_volumes_lack_is_named() {
+fn missing_env_and_volume_sources_are_named() {
     for (message, cause, next) in [
         (
             "configmap \"colours\" not found",
@@ -168,12 +168,12 @@ fn what_variables_and_volumes_lack_is_named() {
 }
 
 #[test]
-fn a_container_ends_by_itself_for_memory_or_for_its_probe() {
+fn container_exit_is_classified_as_crash_oom_or_probe_failure() {
     let mut world = Fixture::with(crashed(137, "Error"));
     says(
         &world.at("pod.a"),
         Reason::CrashLoop,
-        "Pod a crashes: container main ends with code 137.",
+        "Pod a crashes: container main exited with code 137.",
         "kubectl logs a -n shop -c main",
     );
     world.event("a", "Killing", "Container main failed liveness probe, will be restarted", 40);
@@ -194,7 +194,7 @@ fn a_container_ends_by_itself_for_memory_or_for_its_probe() {
 }
 
 #[test]
-fn a_pod_that_is_ready_between_crashes_is_told_until_it_has_run_well() {
+fn pod_ready_between_crashes_is_reported_until_stable() {
     for (reason, seconds, expected) in [
         ("Error", 10, Reason::CrashLoop),
         ("Error", 90, Reason::Fine),
@@ -210,7 +210,7 @@ fn a_pod_that_is_ready_between_crashes_is_told_until_it_has_run_well() {
 }
 
 #[test]
-fn a_probe_may_fail_while_a_program_warms_up() {
+fn probe_failure_during_warm_up_is_not_a_warning() {
     for (seconds, severity) in [(5, Severity::Waiting), (40, Severity::Warning)] {
         let mut world = Fixture::with(pod(
             &json!({"started": true, "state": {"running": {"startedAt": ago(seconds)}}}),
@@ -222,7 +222,7 @@ fn a_probe_may_fail_while_a_program_warms_up() {
 }
 
 #[test]
-fn what_stops_the_nodes_that_come_closest_is_the_cause() {
+fn unschedulable_cause_comes_from_the_closest_fitting_nodes() {
     let mut large = unplaced("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu");
     large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "8"}});
     says(
@@ -241,7 +241,7 @@ fn what_stops_the_nodes_that_come_closest_is_the_cause() {
 }
 
 #[test]
-fn a_taint_is_the_cause_only_on_a_node_that_the_pod_wants() {
+fn taint_is_reported_only_for_nodes_the_pod_selects() {
     let asked = |host: &str| {
         let mut pod = unplaced(
             "1 node(s) had untolerated taint {gpu: big}, 2 node(s) didn't match Pod's node affinity/selector",
@@ -272,7 +272,7 @@ fn a_taint_is_the_cause_only_on_a_node_that_the_pod_wants() {
 }
 
 #[test]
-fn who_has_a_port_is_told_only_to_who_may_see_it() {
+fn host_port_holder_is_named_only_to_authorized_users() {
     let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
     let (mut late, mut early) =
         (unplaced("3 node(s) didn't have free ports for the requested pod ports"), ready());
@@ -284,12 +284,12 @@ fn who_has_a_port_is_told_only_to_who_may_see_it() {
     let told = world.tenant().at("shop", "pod.a").expect("an answer");
     assert_eq!(
         told.cause,
-        "Pod a has no node: hostPort 8080 is taken on every node that would do."
+        "Pod a is not scheduled: hostPort 8080 is taken on every eligible node."
     );
 }
 
 #[test]
-fn a_pod_ends_in_its_time_or_something_keeps_it() {
+fn terminating_pod_reports_its_blocker_after_the_grace_period() {
     let ending = |seconds, finalizers: Value| {
         let mut pod = ready();
         pod["metadata"] = json!({"deletionTimestamp": ago(seconds), "finalizers": finalizers});
@@ -304,11 +304,11 @@ fn a_pod_ends_in_its_time_or_something_keeps_it() {
     );
     let mut world = ending(60, json!([]));
     world.node("n1", &json!({}), &[condition("Ready", "Unknown", "")]);
-    says(&world.at("pod.a"), Reason::NodeDown, "node n1 is silent", "node/n1");
+    says(&world.at("pod.a"), Reason::NodeDown, "node n1 is unreachable", "node/n1");
 }
 
 #[test]
-fn what_others_have_said_is_one_short_line() {
+fn quoted_message_is_truncated_to_one_line() {
     let world = Fixture::with(waiting("CreateContainerError", &"größer\n\u{1b}[2J".repeat(5000)));
     let cause = world.at("pod.a").cause;
     assert!(cause.chars().count() < 500 && !cause.contains(char::is_control), "{cause}");

@@ -1,4 +1,4 @@
-//! Claims without a volume, and their pods.
+//! Tests of diagnoses for PersistentVolumeClaims and the pods that use them.
 
 use podium_diagnostics::{Reason, Severity};
 use podium_types::kind::resources::{self, PERSISTENT_VOLUME_CLAIMS as CLAIMS};
@@ -13,7 +13,7 @@ fn claim(class: &str, phase: &str) -> Value {
     json!({"spec": spec, "status": {"phase": phase}})
 }
 
-/// The pod `a` has the claim `data`, and the scheduler has said this of it. The class `late` waits for pods.
+/// Pod `a` uses the PVC `data` and has the given scheduler message. The StorageClass `late` waits for the first consumer.
 fn unplaced(said: &str) -> Fixture {
     let mut pod = waiting("", "");
     pod["spec"]["nodeName"] = json!("");
@@ -27,32 +27,37 @@ fn unplaced(said: &str) -> Fixture {
 }
 
 #[test]
-fn a_pod_says_what_its_claim_lacks() {
+fn pod_reports_why_its_pvc_is_unbound() {
     let mut world =
         unplaced("0/3 nodes are available: 3 node(s) did not have enough free storage.");
-    says(&world.at("pod.a"), Reason::ClaimMissing, "there is no claim data", "claimName");
+    says(&world.at("pod.a"), Reason::ClaimMissing, "there is no PVC data", "claimName");
     world.put(CLAIMS, "shop/data", claim("fast", "Pending"));
     for about in ["deployment.web", DATA] {
         says(
             &world.at(about),
             Reason::ClassMissing,
             "there is no StorageClass fast",
-            "Make that class",
+            "Create the StorageClass",
         );
     }
     world.put(CLAIMS, "shop/data", claim("late", "Pending"));
     for about in ["pod.a", DATA] {
-        says(&world.at(about), Reason::NoRoom, "no node has room for its volume", "smaller");
+        says(
+            &world.at(about),
+            Reason::NoRoom,
+            "no node has enough free space for its volume",
+            "smaller",
+        );
     }
     world.event("data", "ProvisioningFailed", "the array is full", 5);
     says(&world.at("pod.a"), Reason::ProvisioningFailed, "the array is full", "disk.example");
     world.put(CLAIMS, "shop/data", claim("late", "Lost"));
     assert_eq!(world.listed()[0].1, Severity::Critical);
-    says(&world.at(DATA), Reason::VolumeLost, "is gone", "Make that PersistentVolume again");
+    says(&world.at(DATA), Reason::VolumeLost, "is gone", "Recreate the PersistentVolume");
 }
 
 #[test]
-fn a_replicated_claim_says_what_its_copies_lack() {
+fn replicated_pvc_reports_out_of_sync_replicas() {
     let mut world = unplaced("0/3 nodes are available: 3 node(s) had no copy that is in sync.");
     let mut bound = claim("late", "Bound");
     let lacking = condition("VolumeDegraded", "True", "the copy on n2 is stale");
@@ -67,7 +72,7 @@ fn a_replicated_claim_says_what_its_copies_lack() {
 }
 
 #[test]
-fn a_pod_waits_for_the_node_that_still_has_its_volume() {
+fn pod_reports_volume_attached_to_another_node() {
     let mut pod = waiting("ContainerCreating", "");
     pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     let mut world = Fixture::with(pod);
@@ -81,8 +86,8 @@ fn a_pod_waits_for_the_node_that_still_has_its_volume() {
     );
     world.event("a", "FailedAttachVolume", "Multi-Attach error for volume \"pv\"", 900);
     says(&world.at("pod.a"), Reason::VolumeBusy, "another node still has", "out-of-service");
-    says(&world.at(DATA), Reason::Fine, "has the volume pv", "");
+    says(&world.at(DATA), Reason::Fine, "is bound to volume pv", "");
     bound["metadata"]["deletionTimestamp"] = json!(ago(100));
     world.put(CLAIMS, "shop/data", bound);
-    says(&world.at(DATA), Reason::Ending, "pod a still has it", "kubectl delete pod a -n shop");
+    says(&world.at(DATA), Reason::Ending, "pod a still uses it", "kubectl delete pod a -n shop");
 }

@@ -1,4 +1,4 @@
-//! Objects that are quarantined after a panic.
+//! Tests of diagnoses for objects that are quarantined after a panic.
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;

@@ -1,4 +1,4 @@
-//! Workloads, and Services before them.
+//! Tests of diagnoses for workloads and their Services.
 
 use podium_diagnostics::{LISTED_MAX, Reason, Severity};
 use podium_types::kind::resources;
@@ -12,7 +12,7 @@ fn serve(world: &mut Fixture, app: &str, target: &Value) {
 }
 
 #[test]
-fn a_hundred_pods_with_one_cause_are_one_trouble_and_their_service_follows() {
+fn pods_with_one_cause_are_merged_and_listed_before_their_service() {
     let mut world = Fixture::new(101);
     for number in 0..100 {
         world.put(resources::PODS, &format!("shop/p{number}"), unpulled(NO_TAG));
@@ -24,7 +24,7 @@ fn a_hundred_pods_with_one_cause_are_one_trouble_and_their_service_follows() {
     let told: Vec<_> = all.iter().map(|it| (it.severity, it.cause.clone())).collect();
     let expected = [
         format!("100 pods of Deployment web do not start: {because}"),
-        format!("Service web leads nowhere, because its pods do not start: {because}"),
+        format!("Service web has no ready endpoints, because its pods do not start: {because}"),
     ];
     assert_eq!(told, expected.map(|it| (Severity::Critical, it)));
     assert_eq!(all[0].affected, 100);
@@ -32,7 +32,7 @@ fn a_hundred_pods_with_one_cause_are_one_trouble_and_their_service_follows() {
 }
 
 #[test]
-fn each_cause_has_a_name_by_which_it_is_found() {
+fn each_diagnosis_can_be_fetched_by_name() {
     let mut world = Fixture::with(ready());
     assert_eq!(
         (world.listed(), &*world.at("deployment.web").cause),
@@ -53,7 +53,7 @@ fn each_cause_has_a_name_by_which_it_is_found() {
 }
 
 #[test]
-fn why_the_api_refuses_pods_is_told_while_they_lack() {
+fn rejected_pod_creation_is_reported_while_pods_are_missing() {
     let policy = "ValidatingAdmissionPolicy 'owners' with binding 'b' denied request: exceeded quota: of, patience";
     let webhook = "Internal error occurred: failed calling webhook \"a.io\": failed to call webhook: no endpoints available";
     for (message, reason, cause, next) in [
@@ -69,7 +69,7 @@ fn why_the_api_refuses_pods_is_told_while_they_lack() {
             "must specify cpu",
             "requests",
         ),
-        (policy, Reason::PolicyForbids, "'owners'", "as owners demands"),
+        (policy, Reason::PolicyForbids, "'owners'", "as owners requires"),
         (
             "violates PodSecurity \"baseline:latest\": privileged",
             Reason::PolicyForbids,
@@ -79,7 +79,7 @@ fn why_the_api_refuses_pods_is_told_while_they_lack() {
         (
             webhook,
             Reason::WebhookDown,
-            "webhook a.io does not answer",
+            "webhook a.io is not responding",
             "validatingwebhookconfiguration/checks",
         ),
         ("serviceaccount \"robot\" not found", Reason::CreateRefused, "robot", "missing"),
@@ -96,7 +96,7 @@ fn why_the_api_refuses_pods_is_told_while_they_lack() {
         assert_eq!(world.at("deployment.web").severity, Severity::Waiting, "that is over");
         world.event("web-1", "FailedCreate", &message, 2);
         says(&world.at("deployment.web"), reason, cause, next);
-        says(&world.at("service.web"), reason, "Deployment web cannot make its pods", next);
+        says(&world.at("service.web"), reason, "Deployment web cannot create its pods", next);
         let told = world.tenant().at("shop", "deployment.web").expect("an answer");
         assert!(!told.next.contains("checks"), "{told:?}");
         world.put(resources::PODS, "shop/a", ready());
@@ -105,7 +105,7 @@ fn why_the_api_refuses_pods_is_told_while_they_lack() {
 }
 
 #[test]
-fn a_pod_that_was_evicted_and_replaced_is_told_for_a_while() {
+fn evicted_and_replaced_pod_is_reported_temporarily() {
     for (seconds, expected) in [(60, Reason::DiskFull), (6000, Reason::Fine)] {
         let mut evicted =
             pod(&json!({"state": {"terminated": {"exitCode": 137, "finishedAt": ago(seconds)}}}));
@@ -120,7 +120,7 @@ fn a_pod_that_was_evicted_and_replaced_is_told_for_a_while() {
 }
 
 #[test]
-fn a_cron_job_is_as_its_newest_job() {
+fn cron_job_is_diagnosed_by_its_newest_job() {
     let mut world = Fixture::new(0);
     let job = |seconds, condition: Value| {
         let metadata = json!({"ownerReferences": owned("CronJob", "backup"), "creationTimestamp": ago(seconds)});
@@ -144,7 +144,7 @@ fn a_cron_job_is_as_its_newest_job() {
     says(
         &world.at("job.backup-1"),
         Reason::JobFailed,
-        "ends with code 3",
+        "exited with code 3",
         "kubectl logs b -n shop",
     );
     world.put(resources::JOBS, "shop/backup-2", job(50, condition("Complete", "True", "")));
@@ -152,7 +152,7 @@ fn a_cron_job_is_as_its_newest_job() {
 }
 
 #[test]
-fn pods_of_a_custom_kind_are_told_of_it() {
+fn pod_problem_is_reported_on_its_custom_resource_owner() {
     let (mut world, mut pod) = (Fixture::new(0), unpulled(NO_TAG));
     pod["metadata"]["ownerReferences"] = owned("Kettle", "big");
     world.put(resources::PODS, "shop/a", pod);
@@ -161,7 +161,7 @@ fn pods_of_a_custom_kind_are_told_of_it() {
 }
 
 #[test]
-fn a_service_misses_its_pods_by_its_selector_or_its_port() {
+fn service_reports_wrong_selector_or_target_port() {
     let mut listens = ready();
     listens["spec"]["containers"][0]["ports"] = json!([{"containerPort": 8080, "name": "http"}]);
     let mut world = Fixture::with(listens);
@@ -191,14 +191,14 @@ fn a_service_misses_its_pods_by_its_selector_or_its_port() {
 }
 
 #[test]
-fn a_service_of_what_is_scaled_to_nothing_is_fine() {
+fn service_of_workload_scaled_to_zero_is_healthy() {
     let mut world = Fixture::new(0);
     serve(&mut world, "web", &json!(80));
     assert_eq!(world.listed(), []);
 }
 
 #[test]
-fn a_list_has_an_end_and_the_worst_are_in_it() {
+fn truncated_list_keeps_the_most_severe_problems() {
     let mut world = Fixture::with(unpulled(NO_TAG));
     let mut bare = waiting("ContainerCreating", "");
     bare["metadata"] = json!({});

@@ -1,6 +1,7 @@
-//! An address is of one pool, of Services' ranges, or of pods: never of two of them.
+//! Admission plugin that prevents overlap between AddressPools, Service CIDRs and pod CIDRs.
 //!
-//! Two that are written at the same moment may both be taken. No address is given twice by that: its Announcement is one object.
+//! Two overlapping ranges written concurrently may both be admitted. Even then no address is allocated twice, because each address has a
+//! single Announcement object.
 
 use futures::future::BoxFuture;
 use podium_types::cidr::Cidr;
@@ -15,10 +16,9 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// Addresses, and whose they are.
+/// An address range and a description of its owner.
 type OwnedRange = (AddressRange, String);
 
-/// See the module.
 #[derive(Debug)]
 pub struct AddressPools;
 
@@ -56,7 +56,7 @@ fn check_pool(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     overlap("spec.addresses", &of_pool(pool), &others).or_else(|| check_api(review, pool))
 }
 
-/// The API takes nobody's address away.
+/// Rejects an API address that a Service or node already uses.
 fn check_api(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     let address = from_value::<AddressPool>(pool).ok()?.spec.api_address?;
     let given = review.state.get(&Announcement::key(address).storage_key());
@@ -72,7 +72,7 @@ fn check_api(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
             node.map(|node| format!("node {}", object::name(&node)))
         }
     }?;
-    Some(invalid("spec.apiAddress", &format!("\"{address}\": the {owner} has it")))
+    Some(invalid("spec.apiAddress", &format!("\"{address}\": already in use by {owner}")))
 }
 
 pub(super) fn overlap(field: &str, own: &[OwnedRange], others: &[OwnedRange]) -> Option<Cause> {
@@ -87,7 +87,7 @@ pub(super) fn invalid(field: &str, why: &str) -> Cause {
     Cause { reason: CauseReason::Invalid, field: field.to_owned(), message }
 }
 
-/// What all pools have but that of this name.
+/// Returns the ranges of all pools except the named one.
 pub(super) fn pools(review: AdmissionRequest<'_>, but: &str) -> Vec<OwnedRange> {
     let pools = all(review, &resources::ADDRESS_POOLS);
     pools.iter().filter(|pool| object::name(pool) != but).flat_map(of_pool).collect()

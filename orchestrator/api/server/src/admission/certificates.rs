@@ -1,4 +1,5 @@
-//! Requests for certificates: who asks is noted, when something was decided too, and what nobody shall sign is refused.
+//! Admission plugin for CertificateSigningRequests (CSRs). Records the requesting user, timestamps the conditions, and rejects requests
+//! that must never be signed.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -11,7 +12,6 @@ use crate::authentication::certificate_request::{CLIENT_SIGNER, CertificateReque
 use crate::authentication::{MASTERS, user_info};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct CertificateRequests;
 
@@ -41,7 +41,7 @@ impl MutatingPlugin for CertificateRequests {
     }
 }
 
-/// Conditions say when they were written, and since when they are so.
+/// Defaults `lastUpdateTime` and `lastTransitionTime` on each condition.
 fn note_times(request: &mut Value, old: Option<&Value>, now: &Value) {
     let known = old.map(|old| object::list_at(old, &["status", "conditions"])).unwrap_or_default();
     let conditions = request.pointer_mut("/status/conditions").and_then(Value::as_array_mut);

@@ -1,4 +1,5 @@
-//! The rules in CEL of custom kinds: that a definition's can be run, and that objects keep them.
+//! Admission plugin for CRD validation rules (`x-kubernetes-validations`). Checks that a CRD's CEL rules compile and that custom resources
+//! satisfy them.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,9 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// So many expressions are checked by one question; the largest definitions have hundreds.
+/// Expressions checked per evaluator call. The largest CRDs have hundreds.
 const TOGETHER: usize = 16;
 
-/// See the module.
 #[derive(Debug, Clone, Copy)]
 pub struct CrdValidationRules;
 
@@ -43,7 +43,7 @@ impl ValidatingPlugin for CrdValidationRules {
                 Err(EvaluationAborted(why)) => Err(review.invalid(
                     object,
                     "<nil>",
-                    &format!("its validation rules were not run to their end: {why}"),
+                    &format!("evaluation of its validation rules was aborted: {why}"),
                 )),
             }
         })
@@ -55,7 +55,7 @@ fn is_definition(review: AdmissionRequest<'_>) -> bool {
         && review.subresource.is_empty()
 }
 
-/// What speaks against the expressions that are new in a definition.
+/// Returns the compile errors of the expressions newly added to a CRD.
 async fn check(
     review: AdmissionRequest<'_>,
     definition: &Value,
@@ -65,7 +65,7 @@ async fn check(
     let new = crd::expressions(definition).into_iter().filter(|(_, text)| !known.contains(text));
     let (fields, texts): (Vec<_>, Vec<_>) = new.unzip();
     let mut causes = Vec::new();
-    // The time that expressions have is for each request.
+    // The CEL time limit applies per evaluator call.
     for (fields, texts) in fields.chunks(TOGETHER).zip(texts.chunks(TOGETHER)) {
         let flaws =
             review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;

@@ -1,5 +1,5 @@
-//! Events are kept for so long after they last occurred, by the servers' time: who says that something happens in the future would
-//! keep it for as long. What a writer says of the past is its own business.
+//! Admission plugin that clamps future Event timestamps to the server's time. The Event TTL starts at the last occurrence, so a future
+//! timestamp would extend it. Past timestamps are left unchanged.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -9,12 +9,11 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// Times of an event in whole seconds.
+/// Event timestamps with second precision.
 const TIMES: [&str; 2] = ["firstTimestamp", "lastTimestamp"];
-/// Times with a fraction.
+/// Event timestamps with microsecond precision.
 const MICRO_TIMES: [&[&str]; 2] = [&["eventTime"], &["series", "lastObservedTime"]];
 
-/// See the module.
 #[derive(Debug)]
 pub struct EventTimes;
 

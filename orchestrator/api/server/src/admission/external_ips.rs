@@ -1,7 +1,7 @@
-//! Who gives a Service an address in `spec.externalIPs` gets what every pod and node of the cluster sends there (CVE-2020-8554).
+//! Admission plugin that restricts a Service's `spec.externalIPs`, which can intercept traffic from every pod and node (CVE-2020-8554).
 //!
-//! So that takes a right of its own, which no role for a namespace has: `use` of `externalips.podium.dev`, in the whole cluster, for all
-//! addresses or for those in `resourceNames`. What a Service has already, whoever may change it may leave there.
+//! Adding an address requires the cluster-wide permission `use` on `externalips.podium.dev`, for all addresses or those in `resourceNames`.
+//! No namespaced role grants it. Any user who can update the Service may keep its existing addresses.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -12,7 +12,6 @@ use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct ExternalIps;
 
@@ -37,7 +36,8 @@ impl ValidatingPlugin for ExternalIps {
                 let request = Attributes { user: review.user, verb: "use", subject, fields: "" };
                 if review.pipeline.decide(request).await? != Decision::Allow {
                     let why = format!(
-                        "spec.externalIPs: it takes a ClusterRole that lets you `use` the `externalips.podium.dev` named {name:?}"
+                        "spec.externalIPs: requires a ClusterRole that lets you `use` the `externalips.podium.dev` \
+                         named {name:?}"
                     );
                     return Err(Status::forbidden(
                         &review.resource.names,

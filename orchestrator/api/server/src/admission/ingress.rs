@@ -1,4 +1,5 @@
-//! An Ingress that names no class gets the default one, and all that name hosts say since when they do.
+//! Admission plugin that assigns the default IngressClass (DefaultIngressClass) and records when a routing object first claimed each
+//! hostname.
 
 use futures::future::BoxFuture;
 use podium_types::gateway::{WITH_HOSTS, note_hosts};
@@ -10,7 +11,6 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin, Operation};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct IngressAdmission;
 

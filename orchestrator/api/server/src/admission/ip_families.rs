@@ -1,4 +1,5 @@
-//! The ServiceCIDR that has given the cluster IPv6 stays: pods have addresses by it, and nothing takes those away again.
+//! Admission plugin that blocks deletion of the ServiceCIDR that enabled IPv6 (dual-stack), because the pod addresses derived from it
+//! cannot be withdrawn.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -9,7 +10,6 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct IpFamilyProtection;
 
@@ -27,7 +27,7 @@ impl ValidatingPlugin for IpFamilyProtection {
             }
             let Some(pods) = service_cidr::pod_range(range) else { return Ok(()) };
             let why = format!(
-                "pods have addresses of {pods} by it; taking IPv6 away is not supported by Podium yet"
+                "it provides the pod CIDR {pods}; disabling IPv6 is not supported by Podium yet"
             );
             Err(Status::forbidden(&review.resource.names, object::name(range), &why))
         })

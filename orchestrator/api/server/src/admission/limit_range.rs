@@ -1,4 +1,5 @@
-//! The LimitRanges of a namespace: what its pods have that say nothing, and how much they and its claims may ask for.
+//! LimitRanger admission plugin. Applies a namespace's default requests and limits to pods, and enforces its LimitRanges on pods and
+//! PersistentVolumeClaims.
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -12,12 +13,11 @@ use serde_json::{Map, Value};
 use super::{AdmissionRequest, MutatingPlugin, ValidatingPlugin};
 use crate::status::Status;
 
-/// Says on a pod what it was given.
+/// Pod annotation that lists the applied defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 const CONTAINERS: [(&str, &str); 2] =
     [("initContainers", "init container"), ("containers", "container")];
 
-/// See the module.
 #[derive(Debug)]
 pub struct LimitRanger;
 
@@ -83,7 +83,7 @@ fn limits(state: &View, namespace: &str) -> Vec<Value> {
     ranges.flat_map(|range| object::list_at(&range, &["spec", "limits"]).to_vec()).collect()
 }
 
-/// Gives containers what they do not say; tells what that was.
+/// Applies default requests and limits to containers and returns a description of each change.
 fn complete(pod: &mut Value, limit: &Value) -> Vec<String> {
     let mut given = Vec::new();
     let spec = object::child_mut(object::map_of(pod), "spec");
@@ -105,7 +105,7 @@ fn complete(pod: &mut Value, limit: &Value) -> Vec<String> {
     given
 }
 
-/// Sets the amounts that are missing; gives their names.
+/// Sets missing quantities and returns their resource names.
 fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Vec<String> {
     let mut new = Vec::new();
     for (name, amount) in defaults.as_object().into_iter().flatten() {
@@ -118,7 +118,7 @@ fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Ve
     new
 }
 
-/// What a pod asks for that one item of a LimitRange does not allow.
+/// Returns a pod's violations of one LimitRange item.
 fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     let spec = object::at(pod, &["spec"]);
     let asked: Vec<(ResourceAmounts, ResourceAmounts)> = match limit["type"].as_str() {
@@ -141,7 +141,7 @@ fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     asked.iter().flat_map(|(requests, limits)| check_one(of, limit, requests, limits)).collect()
 }
 
-/// The same of a claim, whose request is its limit too.
+/// Returns a PVC's violations of one LimitRange item. The PVC's request also counts as its limit.
 fn check_claim(claim: &Value, limit: &Value) -> Vec<String> {
     const OF: &str = "PersistentVolumeClaim";
     let asked = amounts(object::at(claim, &["spec", "resources", "requests"]));
@@ -201,7 +201,10 @@ fn check_one(
     broken
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a ratio for people; amounts are far below 2^53")]
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "the ratio is approximate; quantities are far below 2^53"
+)]
 fn ratio(limit: Quantity, request: Quantity) -> f64 {
     limit.milli_value() as f64 / request.milli_value().max(1) as f64
 }

@@ -1,11 +1,11 @@
-//! Which requests a webhook or a policy is for ([`MatchCriteria`]), what it is shown of them ([`VersionedRequest`]), and who is asked twice
-//! ([`Reinvocation`]).
+//! Request matching for admission webhooks and policies: match criteria ([`MatchCriteria`]), the versioned view of a request
+//! ([`VersionedRequest`]) and reinvocation ([`Reinvocation`]).
 //!
 //! ```text
-//!  Review ── Criteria::matches ──► the version that it wants ── Seen::of ──► conditions ──► it decides ── Seen::put_back
+//!  Review ── Criteria::matches ──► matched version ── Seen::of ──► conditions ──► decision ── Seen::put_back
 //! ```
 //!
-//! Elsewhere: what none of them is asked about (`exempt`).
+//! See `exempt` for requests that bypass all webhooks and policies.
 
 mod rule;
 mod versioned_request;
@@ -21,27 +21,26 @@ pub use crate::pipeline::admission_chain::Reinvocation;
 pub(super) use versioned_request::all_met;
 pub use versioned_request::{CONDITION_VARIABLES, VersionedRequest, convert};
 
-/// Rules and selectors, read once.
+/// Parsed match rules and selectors.
 #[derive(Debug, Clone)]
 pub struct MatchCriteria {
-    /// `None`: everything.
+    /// `None` matches everything.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
     namespaces: LabelSelector,
     objects: LabelSelector,
-    /// Whether a rule for one version is one for all.
+    /// `matchPolicy: Equivalent`: a rule for one version matches all versions.
     equivalent: bool,
 }
 
 impl MatchCriteria {
-    /// Those of a webhook. Without rules it is for nothing.
+    /// Parses a webhook's criteria. A webhook without rules matches nothing.
     #[must_use]
     pub fn of_webhook(webhook: &Value) -> Self {
         Self { rules: Some(Rule::all(&webhook["rules"])), ..Self::of_resources(webhook) }
     }
 
-    /// Those of a `MatchResources`: a policy's `matchConstraints`, a binding's `matchResources`. What it does not say, or if it is null,
-    /// is no limit.
+    /// Parses a `MatchResources`: a policy's `matchConstraints` or a binding's `matchResources`. Null or omitted fields match everything.
     #[must_use]
     pub fn of_resources(said: &Value) -> Self {
         let selector = |field: &str| match &said[field] {
@@ -59,14 +58,14 @@ impl MatchCriteria {
         }
     }
 
-    /// Whether new objects of a resource may match; which do, [`MatchCriteria::matches`] says.
+    /// Returns true if a create request for the resource could match. [`MatchCriteria::matches`] decides for a specific request.
     #[must_use]
     pub fn may_match_new(&self, resource: &Resource) -> bool {
         let fits = |rule: &Rule| rule.is_for(Operation::Create, resource, "");
         self.rules.as_ref().is_none_or(|rules| rules.iter().any(fits))
     }
 
-    /// In which version a request is wanted, if it is. `object` is what the stage was given.
+    /// Returns the API version in which the request matches, if any. `object` is the object under admission.
     #[must_use]
     pub fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = match &self.rules {
@@ -79,7 +78,7 @@ impl MatchCriteria {
         is_wanted.then_some(version)
     }
 
-    /// The version of the request if a rule names it, else the first other one that a rule names.
+    /// Returns the request's version if a rule lists it, otherwise the first equivalent version that a rule lists.
     fn version(&self, rules: &[Rule], review: AdmissionRequest<'_>) -> Option<Resource> {
         let AdmissionRequest { operation, resource, subresource, name, .. } = review;
         let fits = |rule: &&Rule| rule.is_for(operation, resource, subresource) && rule.names(name);
@@ -99,7 +98,7 @@ impl MatchCriteria {
         rules.iter().find_map(named).map(|other| Resource::clone(other))
     }
 
-    /// By its labels as they are, or as they will be. A Scale has none.
+    /// Applies the object selector to the old and new labels. A Scale has no labels.
     fn selects_object(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
         if self.objects.is_everything() {
             return true;
@@ -111,7 +110,7 @@ impl MatchCriteria {
         new.then_some(object).into_iter().chain(review.old).any(|it| self.objects.matches(it))
     }
 
-    /// What is in no namespace is selected always, and a namespace by its own labels.
+    /// Applies the namespace selector. A Namespace matches by its own labels; other cluster-scoped objects always match.
     fn selects_namespace(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
         if self.namespaces.is_everything() {
             return true;
@@ -124,7 +123,7 @@ impl MatchCriteria {
     }
 }
 
-/// The namespace that a request is in; null if it is in none.
+/// Returns the request's Namespace object, or null for a cluster-scoped request.
 #[must_use]
 pub fn namespace_of(review: AdmissionRequest<'_>) -> Value {
     let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());

@@ -1,10 +1,10 @@
-//! How much a node may write, in size and in number.
+//! Admission plugin with size and rate limits for writes by nodes.
 //!
-//! A node that was taken over writes what it likes into its own objects and into Events, and all of it is in the memory of every
-//! voter. So none of it is large, and there is an end to how often it comes. Both limits are far above what a node has to say that
-//! is full of pods and starts them all; one that has said too much is told to wait, and its agent does.
+//! A compromised node can write arbitrary data to its own objects and to Events, and every voter holds that data in memory. Both limits are
+//! far above the needs of a full node that starts all its pods. A node that exceeds the rate limit is told to retry later, and its agent
+//! does so.
 //!
-//! Each server counts by itself what it is asked, in its own time. Parts of voters are not looked at.
+//! Each API server counts independently, using its own clock. Components running on voters are exempt.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -18,19 +18,20 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// An event is a sentence of a kilobyte at the most, and what it is about.
+/// An Event holds a message of at most 1 KiB and an object reference.
 const EVENT_BYTES: usize = 8 * 1024;
-/// A lease is a name and a time.
+/// A Lease holds only a name and a timestamp.
 const LEASE_BYTES: usize = 4 * 1024;
-/// Statuses: 50 containers that say 1 KiB each, 50 images with their names. For a Node or a Machine, all of it.
+/// Status size limit: enough for 50 containers with 1 KiB messages, or 50 images with their names. For a Node or Machine it covers the
+/// entire object.
 const STATUS_BYTES: usize = 64 * 1024;
 
-/// Writes of any kind. 250 pods that start at once make 3,000 in some seconds; ten a second is one pod that starts each second.
+/// Rate limit for all writes. Starting 250 pods at once causes 3,000 writes within seconds; ten writes per second sustain one pod start per
+/// second.
 const WRITES: Rate = Rate { burst: 4000, interval: Duration::from_millis(100) };
-/// New events. Those that say the same again are counted up, and are no new ones.
+/// Rate limit for creating Events. Repeats increment an existing Event and do not count.
 const NEW_EVENTS: Rate = Rate { burst: 1500, interval: Duration::from_secs(1) };
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct NodeLimits {
     nodes: Mutex<BTreeMap<String, Budgets>>,
@@ -53,7 +54,10 @@ impl ValidatingPlugin for NodeLimits {
             })?;
             let makes_event = review.creates(&resources::EVENTS);
             self.spend(node, makes_event, review.now.monotonic).map_err(|wait| {
-                Status::too_often(format!("node {node:?} writes too much, and has to wait"), wait)
+                Status::too_often(
+                    format!("node {node:?} exceeded its write rate limit; retry later"),
+                    wait,
+                )
             })
         })
     }
@@ -63,7 +67,7 @@ impl NodeLimits {
     fn spend(&self, node: &str, makes_event: bool, now: Duration) -> Result<(), Duration> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
-            // Who has all of its budget again need not be remembered; among thousands, that is not looked for at each write.
+            // Drop nodes whose buckets are full. With thousands of nodes, this scan is too costly to run on every write.
             nodes.retain(|_, budgets| !budgets.is_whole(now));
         }
         let budgets = nodes.entry(node.to_owned()).or_default();
@@ -74,14 +78,14 @@ impl NodeLimits {
     }
 }
 
-/// What a node writes may not be larger than this, unless it was so before.
+/// Rejects a write that exceeds the size limit, unless the object was already at least that large.
 fn check_size(resource: &GroupResource, old: Option<&Value>, new: &Value) -> Result<(), String> {
     let limit = match resource {
         it if *it == resources::EVENTS => EVENT_BYTES,
         it if *it == resources::LEASES => LEASE_BYTES,
         _ => STATUS_BYTES,
     };
-    // The rest of a pod is not the node's.
+    // A node owns only the status of a pod.
     let is_pod = *resource == resources::PODS;
     let size = |object: &Value| match is_pod {
         true => canonical::encode_value(object::at(object, &["status"])).len(),
@@ -107,21 +111,21 @@ impl Budgets {
     }
 }
 
-/// So many at once, and one more after each interval.
+/// Token bucket parameters: the burst size and the refill interval per token.
 #[derive(Debug, Clone, Copy)]
 struct Rate {
     burst: u32,
     interval: Duration,
 }
 
-/// A token bucket, told by the time at which it is full again.
+/// A token bucket, represented by the time at which it is full again.
 #[derive(Debug, Clone, Copy, Default)]
 struct TokenBucket {
     whole_at: Duration,
 }
 
 impl TokenBucket {
-    /// Takes one, or says how long to wait for it.
+    /// Takes a token, or returns the time until one is available.
     fn spend(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         let missing = self.whole_at.saturating_sub(now).saturating_add(rate.interval);
         let most = rate.interval.saturating_mul(rate.burst);
@@ -140,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_gives_its_burst_and_then_one_an_interval() {
+    fn token_bucket_allows_burst_then_one_per_interval() {
         let rate = Rate { burst: 3, interval: Duration::from_secs(2) };
         let mut budget = TokenBucket::default();
         let seconds = Duration::from_secs;
@@ -161,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_does_not_spend_what_another_has() {
+    fn rate_limits_are_per_node() {
         let limits = NodeLimits::default();
         let now = Duration::from_secs(1);
         let made = (0..).take_while(|_| limits.spend("n1", true, now).is_ok()).count();
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_grows_beyond_its_limit_is_refused() {
+    fn size_limit_rejects_only_growth_beyond_it() {
         let text = |bytes: usize| "x".repeat(bytes);
         let event = json!({"message": text(EVENT_BYTES)});
         let why = check_size(&resources::EVENTS, None, &event).expect_err("too large");

@@ -1,16 +1,15 @@
-//! What a node may write into the objects that it may write: Kubernetes' NodeRestriction, and the same for Machines.
+//! NodeRestriction admission plugin, extended to Machines. Limits which fields a node may write.
 //!
-//! A node that was taken over must not get more than it had. So it says nothing about the pods of others; in its Node not
-//! which pods come to it (labels, fewer taints, addresses of pods) and in its Machine not who it is: the identity key, whether it
-//! votes or may, another machine's tunnel key or address.
+//! A compromised node must not gain privileges. It cannot update other nodes' pods, attract pods through its Node (labels, removed taints,
+//! pod CIDRs), or change its identity in its Machine (identity key, voter status or eligibility, another machine's tunnel key or address).
 //!
-//! An address that another machine has is taken from it only by the machine that speaks from there ([`User::address`]):
-//! addresses do change hands, and with them the objects in whatever order. Whoever has one of its further addresses from
-//! another machine waits until that one has said that it is gone, or somebody has removed it.
+//! Addresses do move between machines, and the objects are updated in any order. A node may therefore claim another machine's address, but
+//! only when connecting from it ([`User::address`]). To take over a secondary address, it must wait until the previous owner releases the
+//! address or is removed.
 //!
-//! What a node says of its addresses counts for the pods' network once a voter has met it there (`machine::PROVEN_ADDRESSES`).
+//! The pod network uses a node's reported address only after a voter has verified the node there (`machine::PROVEN_ADDRESSES`).
 //!
-//! The authorizer has let only nodes through that ask for what has their name; parts of voters are not looked at.
+//! The authorizer has already limited each node to the objects with its name. Components running on voters are exempt.
 
 mod storage;
 
@@ -31,9 +30,9 @@ use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authentication::User;
 use crate::status::Status;
 
-/// Labels under these names are an administrator's: they decide where pods go.
+/// Label domains reserved for administrators, because they affect scheduling.
 const RESERVED_DOMAINS: [&str; 2] = ["kubernetes.io", "k8s.io"];
-/// Those of them that a node may change nevertheless, as kubelet does.
+/// Reserved labels that a node may still set, as the kubelet does.
 const OWN_LABELS: [&str; 6] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -44,7 +43,6 @@ const OWN_LABELS: [&str; 6] = [
 ];
 const OWN_LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// See the module.
 #[derive(Debug)]
 pub struct NodeRestriction;
 
@@ -86,7 +84,7 @@ impl ValidatingPlugin for NodeRestriction {
     }
 }
 
-/// Only the status of pods, and their end.
+/// A node may only update the status of its own pods or delete them.
 fn check_pod(node: &str, review: AdmissionRequest<'_>) -> Result<(), String> {
     let mine =
         review.old.is_some_and(|pod| object::str_at(pod, &["spec", "nodeName"]) == Some(node));
@@ -103,7 +101,7 @@ fn check_pod(node: &str, review: AdmissionRequest<'_>) -> Result<(), String> {
     }
 }
 
-/// Only tokens of the node's own pods, as those ask for them: a node that was taken over is no more than its pods.
+/// A node may request only the tokens that its own pods declare, so a compromised node gains no more than those pods' privileges.
 fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Result<(), String> {
     let bound = |field| object::str_at(request, &["spec", "boundObjectRef", field]);
     let (name, uid) = (bound("name").unwrap_or_default(), bound("uid").unwrap_or_default());
@@ -125,7 +123,7 @@ fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Res
     let volumes = object::list_at(&pod, &["spec", "volumes"]).iter();
     let sources = volumes.flat_map(|it| object::list_at(it, &["projected", "sources"]));
     let mut tokens = sources.filter_map(|it| it.get("serviceAccountToken"));
-    // Nobody in particular is the API.
+    // The empty audience means the API server.
     let wanted = match object::list_at(request, &["spec", "audiences"]) {
         [] => "",
         [one] => one.as_str().unwrap_or_default(),
@@ -143,7 +141,7 @@ fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Res
 
 fn check_node(old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old else { return Err("can not create nodes".into()) };
-    // One more only keeps pods away; its config may ask for it. Without one, pods would come that were meant for others.
+    // Adding a taint only repels pods, and the machine config may require it. Removing one would attract pods meant for other nodes.
     let taints = |node| object::list_at(node, &["spec", "taints"]);
     if !taints(old).iter().all(|taint| taints(new).contains(taint)) {
         return Err("is not allowed to remove or modify taints".into());
@@ -181,14 +179,14 @@ fn is_own_label(label: &str) -> bool {
 
 fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old.filter(|allotment| is_bound_to(allotment, node)) else {
-        return Err("can only tell of allotments with spec.nodeName set to itself".into());
+        return Err("can only update allotments with spec.nodeName set to itself".into());
     };
-    // An owner that is not there would have it deleted, and its bytes erased.
+    // A dangling owner reference would get the Allotment garbage-collected and its data erased.
     let fixed = ["finalizers", "ownerReferences"];
     fixed.into_iter().try_for_each(|field| unchanged(old, new, &["metadata", field], field))
 }
 
-/// Only the steps that the protocol of replicated volumes has for this node.
+/// Allows only the transitions that the volume replication protocol permits for this node.
 fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old else { return Err("can not create replicated volumes".into()) };
     for field in ["finalizers", "ownerReferences"] {
@@ -197,7 +195,7 @@ fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), Stri
     unchanged(old, new, &["metadata", "annotations", MIN_IN_SYNC], MIN_IN_SYNC)?;
     let read = |volume: &Value| {
         ReplicatedVolume::deserialize(volume)
-            .map_err(|error| format!("can not write a record that cannot be read: {error}"))
+            .map_err(|error| format!("can not write a malformed ReplicatedVolume: {error}"))
     };
     transition::check_record(&read(old)?, node, &read(new)?.status).map_err(str::to_owned)
 }
@@ -214,18 +212,18 @@ fn check_machine(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Resul
     for (path, what) in [
         (["spec", "identityKey"], "its identity"),
         (["spec", "podCIDRs"], "pod addresses"),
-        (["spec", "voting"], "whether it may vote"),
-        (["spec", "os"], "which version it is to run"),
-        (["spec", "newcomer"], "how it came"),
-        // With one it could not be removed.
+        (["spec", "voting"], "its voter eligibility"),
+        (["spec", "os"], "its desired OS version"),
+        (["spec", "newcomer"], "its join details (spec.newcomer)"),
+        // A finalizer would block removal of the Machine.
         (["metadata", "finalizers"], "finalizers"),
         (["metadata", "ownerReferences"], "ownerReferences"),
     ] {
         unchanged(old, new, &path, what)?;
     }
-    unchanged(old, new, &["metadata", "labels", join_token::LABEL], "which token it came by")?;
+    unchanged(old, new, &["metadata", "labels", join_token::LABEL], "its join token label")?;
     let proven = ["metadata", "annotations", machine::PROVEN_ADDRESSES];
-    unchanged(old, new, &proven, "which of its addresses are proven")?;
+    unchanged(old, new, &proven, "its proven addresses")?;
     let votes = |machine| object::at(machine, &["status", "voter"]).as_bool() == Some(true);
     if votes(new) && !votes(old) {
         return Err("is not allowed to call itself a voter".into());
@@ -240,7 +238,7 @@ fn unchanged(old: &Value, new: &Value, path: &[&str], what: &str) -> Result<(), 
     Err(format!("is not allowed to modify {what}"))
 }
 
-/// What packets follow: a tunnel's key, and addresses.
+/// Protects the fields that determine routing: the tunnel key and the addresses.
 fn check_addresses_and_key(
     node: &str,
     user: &User,
@@ -275,7 +273,7 @@ fn tunnel(machine: &Value) -> Option<&str> {
     object::str_at(machine, &["spec", "publicKey"])
 }
 
-/// All addresses by which a Machine says that it is reached.
+/// Returns all addresses that a Machine advertises.
 fn addresses(machine: &Value) -> BTreeSet<IpAddr> {
     let endpoint = object::str_at(machine, &["spec", "endpoint"]);
     let endpoint = endpoint.and_then(|text| text.parse::<SocketAddr>().ok());

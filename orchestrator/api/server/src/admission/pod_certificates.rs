@@ -1,8 +1,8 @@
-//! Requests for the certificates of pods: what they say is true, and their answer fits them.
+//! Admission plugin for PodCertificateRequests. Verifies the request's spec and that the issued certificate matches it.
 //!
-//! A signer believes a request without looking anything up. So only a node makes one, for a pod that is bound to it and names that
-//! signer, and with a key that it has. A node writes the answer into the pod as it is, so the certificate is for that key, and the
-//! times beside it are its own. Who may answer for a signer is asked by the pipeline.
+//! Signers trust a request without further lookups. So only a node may create one, with a key that it holds, for a pod that is bound to it
+//! and references that signer. The node projects the result into the pod unchanged, so the certificate must match the key and the status
+//! timestamps. The pipeline authorizes the signer.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -26,13 +26,12 @@ use crate::status::Status;
 
 const REQUEST: &str = "spec.stubPKCS10Request";
 const CHAIN: &str = "status.certificateChain";
-/// How far from now a certificate may begin: clocks differ. Kubernetes' figure.
+/// Allowed clock skew between a certificate's start time and now, as in Kubernetes.
 const SKEW_SECONDS: u64 = 300;
 
-/// A field, and what is wrong with it.
+/// A field path and its validation error.
 type FieldError = (&'static str, String);
 
-/// See the module.
 #[derive(Debug)]
 pub struct PodCertificates;
 
@@ -63,7 +62,7 @@ impl ValidatingPlugin for PodCertificates {
     }
 }
 
-/// The node of a voter is held to the same as any other.
+/// Verifies the requesting node and its pod. Nodes on voters are not exempt.
 fn check_maker(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String> {
     let said = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());
@@ -83,7 +82,7 @@ fn check_maker(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String>
         return Err(format!("spec.podName: the pod is not bound to node {node:?}"));
     }
     if pod["spec"]["serviceAccountName"] != spec["serviceAccountName"] {
-        return Err("spec.serviceAccountName: the pod runs as another".into());
+        return Err("spec.serviceAccountName: the pod uses a different service account".into());
     }
     find(resources::SERVICE_ACCOUNTS, review.namespace, "serviceAccount")?;
     let volumes = object::list_at(&pod, &["spec", "volumes"]).iter();
@@ -94,12 +93,12 @@ fn check_maker(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String>
     }
 }
 
-/// The SubjectPublicKeyInfo that a certificate is wanted for.
+/// Returns the SubjectPublicKeyInfo to be certified.
 fn key_of(request: &Value) -> Result<Vec<u8>, FieldError> {
     let text = object::str_at(request, &["spec", "stubPKCS10Request"]).unwrap_or_default();
     let read = CertificateRequest::from_der(&STANDARD.decode(text).unwrap_or_default());
     let key = read.map_err(|error| (REQUEST, error.to_string()))?.key;
-    // Of other sorts, no signature is understood but that of a key which will do.
+    // For other key types, signature verification already accepts only supported keys.
     if let Ok((_, info)) = SubjectPublicKeyInfo::from_der(&key)
         && let Ok(PublicKey::RSA(rsa)) = info.parsed()
         && ![3072, 4096].contains(&rsa.key_size())
@@ -119,7 +118,7 @@ fn check_answer(request: &Value, now: Timestamp) -> Result<(), FieldError> {
     let mut certificates = Vec::new();
     for (index, der) in blocks.iter().enumerate() {
         let Ok(([], certificate)) = parse_x509_certificate(der) else {
-            return Err((CHAIN, format!("block {index} is no X.509 certificate")));
+            return Err((CHAIN, format!("block {index} is not an X.509 certificate")));
         };
         certificates.push(certificate);
     }
@@ -127,14 +126,17 @@ fn check_answer(request: &Value, now: Timestamp) -> Result<(), FieldError> {
         return Err((CHAIN, "must hold a certificate".into()));
     };
     if leaf.public_key().raw != key_of(request)? {
-        return Err((CHAIN, "the first certificate is for another key than the request".into()));
+        return Err((
+            CHAIN,
+            "the first certificate does not match the request's public key".into(),
+        ));
     }
     let (from, until) = (leaf.validity().not_before, leaf.validity().not_after);
     for (field, name, time) in
         [("status.notBefore", "notBefore", from), ("status.notAfter", "notAfter", until)]
     {
         if time_of(&request["status"][name]).map(Timestamp::as_second) != Some(time.timestamp()) {
-            return Err((field, format!("must be that of the first certificate, {time}")));
+            return Err((field, format!("must match the first certificate, {time}")));
         }
     }
     if from.timestamp().abs_diff(now.as_second()) > SKEW_SECONDS {

@@ -1,6 +1,7 @@
-//! The pod network holds the config's, every part that a node has, and no address that the cluster knows as something else.
+//! Admission plugin for the PodNetwork (the cluster CIDR). It must contain the configured range and every node's pod CIDR, and must not
+//! overlap other known addresses.
 //!
-//! So a PodNetwork that was a mistake can be made smaller or deleted, for as long as no node has got a part by it.
+//! A mistaken PodNetwork can therefore be shrunk or deleted until a node is allocated a pod CIDR from it.
 
 use std::net::Ipv4Addr;
 
@@ -21,7 +22,6 @@ use crate::status::Status;
 
 const FIELD: &str = "spec.cidr";
 
-/// See the module.
 #[derive(Debug)]
 pub struct PodNetworkAdmission;
 
@@ -50,7 +50,7 @@ impl ValidatingPlugin for PodNetworkAdmission {
 fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
     let refuse = |why: String| invalid(FIELD, &format!("\"{cidr}\": {why}"));
     if !cidr.holds(pods.cidr) {
-        return Some(refuse(format!("must hold {}, the config's cluster.podCIDR", pods.cidr)));
+        return Some(refuse(format!("must contain {}, the config's cluster.podCIDR", pods.cidr)));
     }
     if pods.network(review.state).holds(cidr) {
         return left_out(review, cidr).map(refuse);
@@ -64,13 +64,13 @@ fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cau
         .or_else(|| machine_in(review, cidr).map(refuse))
 }
 
-/// Says which part of a node a network does not hold.
+/// Returns an error message if a node's pod CIDR is outside `network`.
 fn left_out(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
     let part = given(review.state).find(|part| !network.holds(*part))?;
     Some(format!("a node has {part} for its pods, which is not in {network}"))
 }
 
-/// Says which node has an address of its own in a network.
+/// Returns an error message if a node's own address is inside `network`.
 fn machine_in(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
     let prefix = podium_types::ObjectKey::prefix(&resources::NODES, None);
     let mut nodes = review.state.range(&prefix);
@@ -79,6 +79,6 @@ fn machine_in(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
         let addresses = object::list_at(&node, &["status", "addresses"]).iter();
         let mut addresses = addresses.filter_map(|it| it["address"].as_str()?.parse().ok());
         let address: Ipv4Addr = addresses.find(|address| network.gives(*address))?;
-        Some(format!("holds {address}, the address of node {}", object::name(&node)))
+        Some(format!("contains {address}, the address of node {}", object::name(&node)))
     })
 }

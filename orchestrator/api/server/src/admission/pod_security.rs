@@ -1,12 +1,10 @@
-//! What pods may ask of a machine: Kubernetes' Pod Security Standards.
+//! Pod Security Admission, which enforces Kubernetes' Pod Security Standards.
 //!
-//! A namespace says by its labels which level its pods have to keep to (`pod-security.kubernetes.io/enforce`), which one people
-//! are warned about (`warn`) and which one is written down (`audit`); behind each may stand a version of the standard
-//! (`enforce-version: v1.36`). Where a namespace says nothing, the machine config does, and if that does not either, pods may ask for
-//! everything.
+//! Namespace labels select the level to enforce (`pod-security.kubernetes.io/enforce`), to warn about (`warn`) and to audit (`audit`), each
+//! with an optional version (`enforce-version: v1.36`). The default comes from the machine config, or else is `privileged`.
 //!
-//! Only pods are refused. For Deployments and whatever else has a template of pods there are warnings: before its pods are refused, one
-//! by one, where nobody looks.
+//! Only pods are rejected. Deployments and other objects with a pod template get warnings, because the later rejection of their pods is
+//! easy to miss.
 
 mod baseline;
 mod checks;
@@ -30,23 +28,23 @@ use level::{Policy, Standard};
 
 pub use level::Level;
 
-/// Parts of a pod by which it does not ask for more.
+/// Pod subresources that cannot add privileges.
 const HARMLESS_PARTS: [&str; 8] =
     ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
-/// Where kinds have the template of their pods, if they have one.
+/// Paths at which workload kinds have their pod template.
 const TEMPLATES: [&[&str]; 3] =
     [&["spec", "template"], &["template"], &["spec", "jobTemplate", "spec", "template"]];
-/// Nobody reads more of what a stricter level would find in a namespace, and it is looked at while a request waits.
+/// Maximum number of existing pods checked when a namespace's level is tightened. The check blocks the request, and longer reports are not
+/// useful.
 const PODS_MAX: usize = 3000;
 
-/// See the module.
 #[derive(Debug)]
 pub struct PodSecurity {
     otherwise: Level,
 }
 
 impl PodSecurity {
-    /// The stage of a cluster whose pods have to keep to this level where their namespace says nothing.
+    /// Creates the plugin with the default level for unlabelled namespaces.
     #[must_use]
     pub fn new(otherwise: Level) -> Self {
         Self { otherwise }
@@ -88,7 +86,7 @@ impl PodSecurity {
         }
     }
 
-    /// A pod, or a template of some that is not refused itself.
+    /// Checks a pod or pod template. Templates are never rejected.
     fn check_pod(
         &self,
         review: AdmissionRequest<'_>,
@@ -119,7 +117,7 @@ impl PodSecurity {
         Ok(())
     }
 
-    /// The labels must make sense; who makes them stricter hears which pods would not be let in any more.
+    /// Validates a namespace's labels, and warns about existing pods that violate a tightened level.
     fn check_namespace(
         &self,
         review: AdmissionRequest<'_>,
@@ -144,7 +142,7 @@ impl PodSecurity {
     }
 }
 
-/// Says which pods of a namespace do not keep to its new standard. They stay.
+/// Warns about pods that violate the namespace's new standard. The pods keep running.
 fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standard) {
     let mut violating = BTreeMap::<String, Vec<String>>::new();
     for pod in pods_of(review.state, namespace) {
@@ -180,7 +178,7 @@ fn pods_of(state: &View, namespace: &str) -> Vec<Value> {
     pods.filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
 }
 
-/// The labels of a stored object, without the rest of it.
+/// Decodes only the labels of a stored object.
 fn labels_of(record: &Record) -> BTreeMap<String, String> {
     #[derive(Default, Deserialize)]
     struct StoredNamespace {
@@ -195,7 +193,7 @@ fn labels_of(record: &Record) -> BTreeMap<String, String> {
     serde_json::from_slice::<StoredNamespace>(&record.value).unwrap_or_default().metadata.labels
 }
 
-/// Whether a pod is new, or gets containers or images that it did not have. Nothing else of what matters here can change.
+/// Returns true if the pod is new or its containers or images changed. All other relevant fields are immutable.
 fn asks_anew(old: Option<&Value>, new: &Value) -> bool {
     let Some(old) = old else { return true };
     let images = |pod| -> Vec<(String, String)> {

@@ -1,11 +1,11 @@
-//! Admission policies: expressions that change or refuse what a request is about (KEP-3488, KEP-3962).
+//! CEL admission policies: ValidatingAdmissionPolicy (KEP-3488) and MutatingAdmissionPolicy (KEP-3962).
 //!
 //! ```text
 //!  policy + binding ── both match ──► for each parameter ── conditions ──► mutations, or validations
 //! ```
 //!
-//! Policies are asked in the order of their names, and see the cluster as the request does: one counts from the write behind
-//! its own. Whatever goes wrong in one is for its failure policy.
+//! Policies run in name order and are read from the request's store snapshot, so a new policy applies from the next write. Every error in a
+//! policy is handled by its `failurePolicy`.
 
 mod mutation;
 mod parameters;
@@ -35,7 +35,6 @@ const MUTATING: Kinds =
 const VALIDATING: Kinds =
     (resources::VALIDATING_ADMISSION_POLICIES, resources::VALIDATING_ADMISSION_POLICY_BINDINGS);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Policies(DecodeCache<Vec<BoundPolicy>>);
 
@@ -129,7 +128,7 @@ impl PolicyObject {
 }
 
 impl BoundPolicy {
-    /// In which version the policy wants the request, if both do.
+    /// Returns the version that the policy matches, if both policy and binding match the request.
     fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = self.policy.criteria.matches(review, object)?;
         self.binding.criteria.matches(review, object).map(|_| version)
@@ -139,7 +138,7 @@ impl BoundPolicy {
         self.policy.spec["failurePolicy"] == "Ignore"
     }
 
-    /// `what` is how Kubernetes calls this kind of policy in messages.
+    /// Builds the denial. `what` is the name that Kubernetes' messages use for this kind of policy.
     fn refusal(&self, review: AdmissionRequest<'_>, what: &str, reason: &str, why: &str) -> Status {
         let (policy, binding) = (&self.policy.name, &self.binding.name);
         let why = format!("{what} '{policy}' with binding '{binding}' denied request: {why}");
@@ -154,7 +153,7 @@ impl BoundPolicy {
     }
 }
 
-/// What the expressions of a policy see of one request, with one parameter.
+/// CEL evaluation context of a policy for one request and one parameter.
 struct PolicyEvaluation<'a> {
     review: AdmissionRequest<'a>,
     policy: &'a PolicyObject,
@@ -186,7 +185,7 @@ impl<'a> PolicyEvaluation<'a> {
         all_met(&self.evaluation.expressions, values)
     }
 
-    /// The value of each, or why none has one.
+    /// Returns each expression's result, or an error if the whole evaluation was aborted.
     async fn values(
         &mut self,
         expressions: Vec<&str>,

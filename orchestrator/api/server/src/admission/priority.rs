@@ -1,4 +1,4 @@
-//! Pods get the number of their priority class, or of the one that is everybody's.
+//! Priority admission plugin. Sets a pod's priority from its PriorityClass or from the global default.
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{AdmissionRequest, MutatingPlugin, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// See the module. Also keeps the classes themselves from being two defaults at once.
+/// Resolves pod priority, and rejects a second default PriorityClass.
 #[derive(Debug)]
 pub struct Priority;
 
@@ -76,7 +76,7 @@ fn class(name: &str, state: &View) -> Option<Value> {
     serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
 }
 
-/// The class that is marked as everybody's; the least important, should two have been marked at the same moment.
+/// Returns the `globalDefault` class. If concurrent writes marked several, the lowest priority wins.
 fn default_class(state: &View) -> Option<Value> {
     let prefix = ObjectKey::prefix(&resources::PRIORITY_CLASSES, None);
     let classes = state

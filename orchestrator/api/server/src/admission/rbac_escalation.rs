@@ -1,7 +1,7 @@
-//! Nobody gives away a right that they do not have: Kubernetes' rules for whoever writes roles and bindings.
+//! RBAC privilege escalation prevention, as in Kubernetes: users cannot grant permissions that they do not hold.
 //!
-//! A role may allow no more than its writer may, unless they may `escalate` it; and a binding may refer to no other role, unless they may
-//! `bind` it. So whoever administrates a namespace can let others into it, and into nothing else.
+//! Writing a role that exceeds the user's permissions requires `escalate`, and binding such a role requires `bind`. A namespace
+//! administrator can therefore grant access to that namespace only.
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_types::k8s::api::rbac::v1::RoleRef;
@@ -15,10 +15,9 @@ use crate::authorization::rbac::RbacAuthorizer;
 use crate::authorization::{Attributes, Decision, Subject, may_everything};
 use crate::status::Status;
 
-/// Some 25,000 permissions; the role `admin` has a few hundred.
+/// About 25,000 permissions. The `admin` role has a few hundred.
 const COMPARED_BYTES_MAX: usize = 8 << 20;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct NoEscalation {
     roles: RbacAuthorizer,
@@ -48,7 +47,7 @@ impl NoEscalation {
     }
 
     fn check_role(&self, review: AdmissionRequest<'_>, role: &Value) -> Result<(), Status> {
-        // The name of a new object is not known when it is asked for.
+        // A create request is authorized without an object name.
         let name = review.old.map_or("", object::name);
         if self.may(review, "escalate", review.resource.stored_as(), name) {
             return Ok(());
@@ -60,7 +59,7 @@ impl NoEscalation {
         if (gathers(role) || review.old.is_some_and(gathers))
             && !self.lacks(review, &everything()).is_empty()
         {
-            // What such a role will have is nobody's to say.
+            // The future rules of an aggregated role are unpredictable.
             let why = "must have cluster-admin privileges to use the aggregationRule";
             return Err(Status::forbidden(&review.resource.names, object::name(role), why));
         }
@@ -97,7 +96,7 @@ impl NoEscalation {
         self.roles.decide(request, review.state) == Decision::Allow
     }
 
-    /// What the rules allow and the user may not.
+    /// Returns the permissions in `rules` that the user does not hold.
     fn lacks(&self, review: AdmissionRequest<'_>, rules: &[PolicyRule]) -> Vec<PolicyRule> {
         let (held, _) = self.roles.rules_of(review.user, review.namespace, review.state);
         rule::missing(&held, rules)
@@ -144,7 +143,7 @@ fn everything() -> [PolicyRule; 2] {
     [on_objects, on_paths]
 }
 
-/// Whether only what keeps an object from being collected has changed: its owners and finalizers.
+/// Returns true if only garbage collection fields changed: owner references and finalizers.
 fn is_let_go(old: Option<&Value>, new: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();

@@ -1,4 +1,4 @@
-//! Pods get what their RuntimeClass says: its overhead, and where they may run.
+//! RuntimeClass admission plugin. Applies the class's overhead and scheduling constraints to pods.
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -11,10 +11,9 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// The names of Podium's runtime, and of those that do the same. Who asks for another wants a sandbox, and must not run without.
+/// Handler names of Podium's runtime and its equivalents. Any other handler implies a sandbox, and the pod must not run without it.
 const HANDLERS: [&str; 4] = ["crun", "podium", "runc", "youki"];
 
-/// See the module.
 #[derive(Debug)]
 pub struct RuntimeClasses;
 
@@ -50,7 +49,7 @@ fn class(name: &str, state: &View) -> Result<Value, String> {
 fn give(class: &Value, spec: &mut Value) -> Result<(), String> {
     let overhead = &class["overhead"]["podFixed"];
     if spec.get("overhead").is_some_and(|own| amounts(own) != amounts(overhead)) {
-        return Err("spec.overhead is not that of its RuntimeClass".to_owned());
+        return Err("spec.overhead does not match the overhead of its RuntimeClass".to_owned());
     }
     if !overhead.is_null() {
         spec["overhead"] = overhead.clone();

@@ -1,9 +1,8 @@
-//! Pods run as some ServiceAccount, `default` if they name none, and get what comes with it: a way to the API, and the Secrets for
-//! registries.
+//! ServiceAccount admission plugin. Defaults a pod's ServiceAccount to `default`, and adds the API access volume and the account's image
+//! pull secrets.
 //!
-//! The way is a volume with a token, the certificate of the API's authority and the pod's namespace, in each container at the place
-//! where client libraries look. Neither is added where the pod or its account does not want it, or where something else is mounted at
-//! the place. The node fetches the token and renews it.
+//! The projected volume holds a token, the CA certificate and the pod's namespace, and is mounted in each container at the standard path.
+//! It is skipped if the pod or account opts out, or if the path already has a mount. The node fetches and renews the token.
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -16,14 +15,13 @@ use super::{AdmissionRequest, MutatingPlugin};
 use crate::authentication::tokens::{self, POD_SECONDS};
 use crate::status::Status;
 
-/// Where clients in pods look for their token.
+/// Path where in-cluster clients expect their token.
 const PLACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Before what tells one of the volumes from others; who copies a pod copies its volume.
+/// Name prefix that identifies an existing API access volume, as in a copied pod.
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// The same in all pods, so that those of a template stay alike.
+/// The volume name is fixed so that pods from one template stay identical.
 const VOLUME: &str = "kube-api-access-token";
 
-/// See the module.
 #[derive(Debug)]
 pub struct ServiceAccounts;
 
@@ -40,7 +38,7 @@ impl MutatingPlugin for ServiceAccounts {
             let name = settle_name(pod);
             let account = match account(review.state, review.namespace, &name) {
                 Some(account) => account,
-                // Every namespace gets it, some milliseconds after it is made.
+                // The default account is created a few milliseconds after its namespace.
                 None if name == DEFAULT => Value::Null,
                 None => {
                     let why = format!(
@@ -69,7 +67,7 @@ impl MutatingPlugin for ServiceAccounts {
 
 fn settle_name(pod: &mut Value) -> String {
     let named = |field| object::str_at(pod, &["spec", field]).filter(|name| !name.is_empty());
-    // The second is the older name of the same field.
+    // `serviceAccount` is the deprecated alias.
     let name = named("serviceAccountName").or_else(|| named("serviceAccount"));
     let name = name.unwrap_or(DEFAULT).to_owned();
     let spec = object::child_mut(object::map_of(pod), "spec");
@@ -113,7 +111,7 @@ fn push(map: &mut Map<String, Value>, field: &str, item: Value) {
     }
 }
 
-/// With all defaults: they have been set before.
+/// Returns the volume with all defaults filled in, because defaulting has already run.
 fn volume() -> Value {
     let namespace = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
     json!({

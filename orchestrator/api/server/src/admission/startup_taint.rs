@@ -1,6 +1,6 @@
-//! A node that joins a cluster with DaemonSets is made with a taint, so that no other pod gets there before theirs.
+//! Admission plugin that taints a new Node if the cluster has DaemonSets, so that their pods are scheduled there first.
 //!
-//! Elsewhere: taking it off again (`podium_controllers::daemon_set`).
+//! `podium_controllers::daemon_set` removes the taint.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct StartupTaint;
 

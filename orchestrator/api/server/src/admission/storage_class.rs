@@ -1,4 +1,5 @@
-//! What the classes of a cluster mean for claims: one that names none gets the default, and one grows only if its class allows it.
+//! Admission plugin for PersistentVolumeClaims (DefaultStorageClass and PersistentVolumeClaimResize). Assigns the default StorageClass, and
+//! allows expansion only if the class does.
 
 use std::cmp::Reverse;
 
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 use super::{AdmissionRequest, MutatingPlugin, ValidatingPlugin};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct StorageClassAdmission;
 
@@ -54,7 +54,7 @@ impl ValidatingPlugin for StorageClassAdmission {
     }
 }
 
-/// The newest of those that are marked.
+/// Returns the newest StorageClass that is marked as default.
 fn default_class(state: &View) -> Option<Value> {
     let prefix = ObjectKey::prefix(&resources::STORAGE_CLASSES, None);
     let classes = state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok());

@@ -1,4 +1,4 @@
-//! What a ClusterTrustBundle holds are certificates of authorities. Who may write one for a signer is asked by the pipeline.
+//! Admission plugin that requires a ClusterTrustBundle to contain only CA certificates. The pipeline authorizes writes for a signer.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -10,7 +10,6 @@ use x509_parser::parse_x509_certificate;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// See the module.
 #[derive(Debug)]
 pub struct TrustBundles;
 
@@ -22,7 +21,7 @@ impl ValidatingPlugin for TrustBundles {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let text = |of| object::str_at(of, &["spec", "trustBundle"]).unwrap_or_default();
-            // What was taken once stays, whatever a later version makes of it.
+            // Unchanged bundles are not revalidated, since a later release may be stricter.
             if *review.resource.stored_as() != resources::CLUSTER_TRUST_BUNDLES
                 || review.operation == Operation::Delete
                 || review.old.map(text) == Some(text(bundle))
@@ -37,10 +36,10 @@ impl ValidatingPlugin for TrustBundles {
 fn check(bundle: &str) -> Result<(), String> {
     for (index, der) in pem::read(bundle).map_err(|error| error.to_string())?.iter().enumerate() {
         let Ok(([], certificate)) = parse_x509_certificate(der) else {
-            return Err(format!("block {index} is no X.509 certificate"));
+            return Err(format!("block {index} is not an X.509 certificate"));
         };
         if !certificate.is_ca() {
-            return Err(format!("block {index} is not the certificate of an authority"));
+            return Err(format!("block {index} is not a CA certificate"));
         }
     }
     Ok(())

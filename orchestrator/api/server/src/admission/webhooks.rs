@@ -1,11 +1,10 @@
-//! Admission by servers of others. Those that may change an object are asked one after the other, by the names of their configurations;
-//! those that may only refuse it all at once.
+//! Admission webhooks (MutatingAdmissionWebhook and ValidatingAdmissionWebhook). Mutating webhooks are called sequentially, ordered by
+//! configuration name; validating webhooks are called concurrently.
 //!
-//! Which there are is read from the state that a request is decided on, so one counts from the write behind its own, on every voter.
-//! A webhook that cannot be called or makes no sense has failed, and its `failurePolicy` says what follows. One that asks for what
-//! cannot be done to the object fails the request.
+//! Configurations are read from the request's store snapshot, so a new one applies from the next write on every voter. `failurePolicy`
+//! handles call failures and malformed responses. A patch that cannot be applied fails the request.
 //!
-//! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::webhook_client`]).
+//! See [`super::matching`] for request matching and [`crate::webhook_client`] for the client.
 
 mod response;
 
@@ -32,23 +31,22 @@ use response::{ExpectedResponse, Verdict};
 
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
-/// Holds, in base64, a patch that replaces all of the largest object.
+/// Response size limit: fits a base64 patch that replaces the largest possible object.
 const ANSWER_BYTES: usize = 3 * 1024 * 1024;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Webhooks(DecodeCache<Vec<Webhook>>);
 
 #[derive(Debug)]
 struct Webhook {
     name: String,
-    /// With that of its configuration: no other has it.
+    /// Unique name, qualified by the configuration's.
     full_name: String,
     criteria: MatchCriteria,
     conditions: Vec<Value>,
     callee: WebhookTarget,
     time: Duration,
-    /// Of AdmissionReview.
+    /// The AdmissionReview version to send.
     version: &'static str,
     mutates: bool,
     fails_open: bool,
@@ -164,7 +162,7 @@ impl Webhook {
         self.ask(review, &seen).await.map(drop)
     }
 
-    /// What it is shown of a request that its rules match, if that meets its conditions.
+    /// Returns the webhook's view of a matched request, or `None` if its match conditions exclude it.
     async fn see(
         &self,
         review: AdmissionRequest<'_>,
@@ -179,7 +177,7 @@ impl Webhook {
         }
     }
 
-    /// Gives what it wants changed.
+    /// Calls the webhook and returns its patch, if any.
     async fn ask(
         &self,
         review: AdmissionRequest<'_>,
@@ -207,7 +205,7 @@ impl Webhook {
                 outcome
             }
             Err(why) if self.fails_open => {
-                tracing::debug!(webhook = name, why, "a webhook has failed, and is passed over");
+                tracing::debug!(webhook = name, why, "admission webhook call failed; failing open");
                 review.annotate(&format!("failed-open.webhook.podium.dev/{name}"), &why);
                 Ok(None)
             }
@@ -238,7 +236,7 @@ impl Webhook {
         question.verdict(&answer).map_err(|why| format!("received invalid webhook response: {why}"))
     }
 
-    /// With the URL, as Go says it.
+    /// Formats a call error with the URL, as Go's HTTP client does.
     fn failure(&self, error: &CallError) -> String {
         const BEGINNING: &str = "failed to call webhook: ";
         let url = match &self.callee.place {
@@ -269,7 +267,7 @@ struct Request<'a> {
     old_object: &'a Value,
 }
 
-/// Refuses a configuration with a new match condition that does not compile.
+/// Rejects a webhook configuration that adds a match condition that does not compile.
 #[derive(Debug)]
 pub struct WebhookConditions;
 
@@ -308,7 +306,7 @@ impl ValidatingPlugin for WebhookConditions {
     }
 }
 
-/// The expressions of a configuration, each behind its field.
+/// Returns the field path and expression of each match condition.
 fn conditions(configuration: &Value) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (hook, webhook) in object::list_at(configuration, &["webhooks"]).iter().enumerate() {

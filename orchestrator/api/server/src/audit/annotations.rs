@@ -1,7 +1,7 @@
-//! What those who work on a request have to say to its audit events.
+//! Task-local audit context, in which request handlers record details for the request's audit events.
 //!
-//! Notes go with the request's future, as a span of `tracing` does: nobody between the server and a stage of admission hands them on,
-//! and where no request is written down (in controllers, in the simulator) a note is not even made. No decision reads one.
+//! The context follows the request's future like a `tracing` span, so it need not be passed down to admission plugins. Unaudited requests
+//! (controllers, the simulator) record nothing. No decision depends on the context.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,45 +15,45 @@ use super::objects::ObjectRedaction;
 use crate::authorization::Decision;
 use crate::status::Status;
 
-/// Webhooks say what they like. Policies of Kubernetes cut a value at the same length.
+/// Size limit of an annotation value, which webhooks control. Kubernetes' policies truncate at the same length.
 const VALUE_BYTES: usize = 10 * 1024;
-/// Of all annotations of a request.
+/// Total size limit of a request's annotations.
 const ANNOTATIONS_BYTES: usize = 64 * 1024;
-/// A refusal may quote what it was sent.
+/// Size limit of an error message, which may quote the request.
 const MESSAGE_BYTES: usize = 2 * 1024;
 
 thread_local! {
-    /// Of the request that this thread works on now.
+    /// Audit context of the request that this thread is polling.
     static CURRENT: RefCell<Option<Arc<Mutex<AuditAnnotations>>>> = const { RefCell::new(None) };
 }
 
-/// Of one request.
+/// Audit details of one request.
 #[derive(Default)]
 pub(crate) struct AuditAnnotations {
-    /// How its body is kept, if it is.
+    /// Options for recording the body. `None` if it is not recorded.
     pub(super) objects: Option<ObjectRedaction>,
     pub(super) body: Option<Value>,
-    /// Of a new object, which its path does not have.
+    /// Name of a created object, which is not in the request path.
     pub(super) name: Option<String>,
     pub(super) annotations: BTreeMap<String, String>,
-    /// Whether there was more than an event takes.
+    /// Whether data was omitted because of size limits.
     pub(super) is_truncated: bool,
     pub(super) is_allowed: bool,
-    /// Why the authorizer has said no, the last time that it did.
+    /// Reason for the most recent authorization denial.
     pub(super) denial: Option<String>,
     /// Reason and message.
     pub(super) refusal: Option<(&'static str, String)>,
-    /// Whom its sender was taken for.
+    /// The impersonated user.
     pub(crate) impersonated: Option<Value>,
 }
 
-/// Adds to the notes of the request that is worked on, and says whether it is written down.
+/// Updates the current request's audit context. Returns false if the request is not audited.
 pub(crate) fn note(add: impl FnOnce(&mut AuditAnnotations)) -> bool {
     let current = CURRENT.with_borrow(Clone::clone);
     current.map(|notes| add(&mut notes.lock().unwrap_or_else(PoisonError::into_inner))).is_some()
 }
 
-/// Does the work on a request, with these for its notes.
+/// Runs a request's future with `notes` as its audit context.
 pub(super) async fn gather<Work: Future>(
     notes: &Arc<Mutex<AuditAnnotations>>,
     mut work: Pin<&mut Work>,
@@ -68,7 +68,7 @@ pub(super) async fn gather<Work: Future>(
 }
 
 impl AuditAnnotations {
-    /// A decision that is made again says its word again, and the last one counts.
+    /// Sets an audit annotation. A retried decision overwrites its earlier value.
     pub(crate) fn annotate(&mut self, key: &str, value: &str) {
         let value = cut(value, VALUE_BYTES);
         let others = self.annotations.iter().filter(|(other, _)| *other != key);
@@ -80,7 +80,7 @@ impl AuditAnnotations {
         }
     }
 
-    /// What the authorizer has said.
+    /// Records an authorization decision.
     pub(crate) fn decided(&mut self, decision: &Decision) {
         match decision {
             Decision::Allow => self.is_allowed = true,
@@ -88,12 +88,12 @@ impl AuditAnnotations {
         }
     }
 
-    /// What the client is told in the place of an answer.
+    /// Records the error returned to the client.
     pub(crate) fn refused(&mut self, status: &Status) {
         self.refusal = Some((status.reason, cut(&status.message, MESSAGE_BYTES).to_owned()));
     }
 
-    /// The request has a body. It is only read if something of it is wanted; `is_new`: it has a name that the path has not.
+    /// Records the request body, decoding it only if needed. `is_new` means that the object's name is in the body and not in the path.
     pub(crate) fn received(&mut self, is_new: bool, read: impl FnOnce() -> Option<Value>) {
         if !is_new && self.objects.is_none() {
             return;
@@ -110,7 +110,7 @@ impl AuditAnnotations {
     }
 }
 
-/// At most so many bytes of a text.
+/// Truncates `text` to at most `bytes` bytes.
 pub(crate) fn cut(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_on_one_thread_keep_their_notes_apart() {
+    fn requests_on_one_thread_have_separate_contexts() {
         let [first, second] = [(); 2].map(|()| Arc::<Mutex<AuditAnnotations>>::default());
         let (go, waits) = futures::channel::oneshot::channel();
         let waiting = pin!(async {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_have_an_end() {
+    fn annotations_are_size_limited() {
         let mut notes = AuditAnnotations::default();
         for number in 0..100 {
             notes.annotate(&number.to_string(), &"ä".repeat(VALUE_BYTES));

@@ -1,10 +1,10 @@
-//! The events of one request.
+//! Audit event generation for one request.
 //!
 //! ```text
-//!  begin: RequestReceived ── answered: ResponseStarted, if the answer goes on ── dropped: ResponseComplete
+//!  start: RequestReceived ── response: ResponseStarted (long-running only) ── drop: ResponseComplete
 //! ```
 //!
-//! The last one comes when the witness is dropped: so a client that hangs up on its write is written down as well.
+//! The last event is emitted on drop, so a write is audited even if the client disconnects.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -22,18 +22,18 @@ use crate::authentication::{User, user_info};
 use crate::host_traits::{self, IdSource as _, SystemIds};
 use crate::request_info::RequestInfo;
 
-/// Of what a client says freely. No name is longer.
+/// Size limit for client-controlled strings. No valid name is longer.
 const TEXT_BYTES: usize = 256;
-/// `kubectl exec` has its whole command there.
+/// URI size limit for `kubectl exec`, whose URI holds the entire command.
 const URI_BYTES: usize = 128 * 1024;
-/// Of all else, and of an exec that is not carried out: padding would push what others have done out of the log.
+/// URI size limit for all other requests and for failed execs. Padded URIs could otherwise push other events out of the log.
 const SHORT_URI_BYTES: usize = 1024;
-/// What proxies say of a client that has gone before its answer.
+/// The status code that proxies log when the client disconnects before the response.
 const GONE: u16 = 499;
 
-/// From whom a request comes.
+/// The client of a request.
 pub(crate) struct Origin<'a> {
-    /// `None` if what it shows proves nothing.
+    /// `None` if authentication failed.
     pub(crate) user: Option<&'a User>,
     pub(crate) address: Option<IpAddr>,
     /// Path and query.
@@ -41,21 +41,21 @@ pub(crate) struct Origin<'a> {
     pub(crate) agent: &'a str,
 }
 
-/// See the module.
+/// Tracks one request and emits its audit events.
 pub(crate) struct AuditContext {
     auditor: Arc<Auditor>,
-    /// As it was when the request came: so the request that changes it is written down as it said.
+    /// The configuration when the request arrived. A request that changes it is audited under the old one.
     setup: Arc<AuditConfig>,
     verdict: AuditDecision,
     id: String,
-    /// What all its events have. As JSON it takes a fifth of the room.
+    /// Fields shared by all of the request's events. Serialized JSON takes a fifth of the memory.
     event: Bytes,
     notes: Arc<Mutex<AuditAnnotations>>,
     goes_on: bool,
-    /// Whether even a refusal could quote a secret.
+    /// Whether even an error message could quote a secret.
     is_secret: bool,
     code: Option<u16>,
-    /// What has been seen of the answer, while that is wanted and not too much.
+    /// The buffered response body, if the audit level needs it and it is within the size limit.
     answer: Option<Vec<u8>>,
     answer_object: Option<Value>,
 }
@@ -65,7 +65,7 @@ impl Origin<'_> {
         self.user.is_none_or(User::is_anonymous)
     }
 
-    /// What is known of its request from the start.
+    /// Builds the event fields that are known when the request arrives.
     fn event(&self, asked: &RequestInfo, id: &str, now: &str) -> Value {
         let is_exec = asked.object.as_ref().is_some_and(|it| it.subresource == "exec");
         let is_short = self.is_stranger() || !is_exec;
@@ -89,7 +89,7 @@ impl Origin<'_> {
 }
 
 impl AuditContext {
-    /// `left_out`: how many requests of strangers were not written down before this one.
+    /// Starts tracking a request. `left_out` is the number of unauthenticated requests omitted before it.
     pub(super) fn begin(
         (auditor, setup): (Arc<Auditor>, Arc<AuditConfig>),
         origin: &Origin<'_>,
@@ -124,17 +124,17 @@ impl AuditContext {
         witness
     }
 
-    /// What its events have in common with no others.
+    /// Returns the request's unique audit ID.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// Does the work on the request, and hears what is noted meanwhile.
+    /// Runs the request handler within this request's audit context.
     pub(crate) async fn follow<Work: Future>(&self, work: Pin<&mut Work>) -> Work::Output {
         annotations::gather(&self.notes, work).await
     }
 
-    /// The answer begins. Says whether the rest of it matters.
+    /// Records the response status. Returns true if the body must be tracked too.
     pub(crate) fn answered(&mut self, code: u16) -> bool {
         self.code = Some(code);
         if self.goes_on {
@@ -143,7 +143,7 @@ impl AuditContext {
         self.goes_on || self.answer.is_some()
     }
 
-    /// A piece of the answer goes to the client.
+    /// Buffers a chunk of the response body.
     pub(crate) fn see(&mut self, piece: &[u8]) {
         match &mut self.answer {
             Some(seen) if seen.len() + piece.len() <= OBJECT_BYTES => seen.extend_from_slice(piece),
@@ -152,14 +152,14 @@ impl AuditContext {
         }
     }
 
-    /// The answer is too large for an event.
+    /// Discards a response body that is too large for an event.
     pub(crate) fn miss_answer(&mut self) {
         if self.answer.take().is_some() {
             self.notes().is_truncated = true;
         }
     }
 
-    /// No more of the answer will be seen; `read` makes an object of what was.
+    /// Finishes the response body and decodes it with `read`.
     pub(crate) fn read_answer(&mut self, read: impl FnOnce(&Bytes) -> Option<Value>) {
         let objects = self.notes().objects;
         let object = self.answer.take().and_then(|seen| read(&seen.into()));
@@ -187,13 +187,13 @@ impl AuditContext {
             self.add_outcome(&mut event, &notes);
         }
         for (key, value) in &notes.annotations {
-            // What the server itself says, no webhook replaces.
+            // Webhooks cannot overwrite the server's own annotations.
             let said = &mut event["annotations"][key];
             if said.is_null() {
                 *said = json!(value);
             }
         }
-        // Others keep copies of the machine's log, and more people may read it.
+        // The machine log gets metadata only: it is copied elsewhere and more users can read it.
         let (brief, whole): (Vec<_>, Vec<_>) =
             self.setup.sinks.iter().partition(|sink| ***sink == Sink::MachineLog);
         event["level"] = json!(Level::Metadata);
@@ -216,8 +216,9 @@ impl AuditContext {
             status["status"] = json!("Failure");
         }
         if self.code.is_none() {
-            status["message"] =
-                json!("the client has gone before its answer; it may have been carried out");
+            status["message"] = json!(
+                "the client disconnected before the response; the request may have been executed"
+            );
         } else if let Some((reason, message)) = notes.refusal.as_ref().filter(|_| code >= 400) {
             status["reason"] = json!(reason);
             if !self.is_secret {
@@ -231,7 +232,7 @@ impl AuditContext {
         if let Some(name) = &notes.name {
             event["objectRef"]["name"] = json!(name);
         }
-        // A request may go on after a no: who may not escalate may still give what they have.
+        // A denial is not always final: a user without `escalate` may still grant permissions that they hold.
         let denial = notes.denial.as_deref().filter(|_| matches!(code, 401 | 403));
         let decision =
             denial.map(|why| ("forbid", why)).or(notes.is_allowed.then_some(("allow", "")));

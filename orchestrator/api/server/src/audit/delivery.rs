@@ -1,7 +1,7 @@
-//! From queues to sinks. A queue has a task for as long as something is in it, so an idle server does nothing.
+//! Batched delivery of audit events to sinks. A queue has a task only while it is non-empty, so an idle server does no work.
 //!
-//! A batch that fails is tried again, ever more rarely, at what the AuditLog names by then: a wrong URL loses nothing if it is mended
-//! while the queue has room. A sink may so get a batch twice.
+//! A failed batch is retried with exponential backoff against the sink that is configured by then. A wrong URL therefore loses nothing if
+//! it is fixed before the queue fills. A sink may receive a batch twice.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,25 +15,25 @@ use super::queue::{Queue, Sink, line};
 use super::{Auditor, files};
 use crate::webhook_client::{CallError, CallLimits};
 
-/// Before each batch: events come in company, and nobody waits for them.
+/// Batching delay. Events arrive in bursts, and no request waits for their delivery.
 const GATHERING: Duration = Duration::from_millis(200);
-/// Between two attempts, at the most.
+/// Maximum retry backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A webhook's answer says nothing but its status.
+/// Audit webhook call limits. Only the response status matters.
 const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(30), answer_bytes: 64 * 1024 };
-/// What a server that ends waits for sinks: a few batches.
+/// Time allowed for flushing at shutdown: enough for a few batches.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
 
-/// Why a batch was not taken.
+/// A batch delivery error.
 enum Failure {
-    /// It may be, later.
+    /// A retry may succeed.
     Passing(String),
-    /// Not this one, ever.
+    /// The batch will never be accepted.
     Final(String),
 }
 
 impl Auditor {
-    /// Lets an event wait for these sinks. Does not wait itself.
+    /// Queues an event for these sinks without blocking.
     pub(super) fn send(self: &Arc<Self>, sinks: &[&Arc<Sink>], event: &Value) {
         let mut text = None;
         for sink in sinks {
@@ -45,11 +45,11 @@ impl Auditor {
         }
     }
 
-    /// Gives sinks a moment for what waits; nothing is tried twice after that.
+    /// Waits briefly for the queues to drain, then disables retries.
     pub(crate) async fn close(&self) {
         let mut busy = self.busy.subscribe();
         if timeout(CLOSING_TIME, busy.wait_for(|busy| *busy == 0)).await.is_err() {
-            tracing::warn!("audit events still wait for their sink at the end");
+            tracing::warn!("shutting down with undelivered audit events");
         }
         self.closed.send_replace(true);
     }
@@ -69,18 +69,26 @@ impl Auditor {
         self.busy.send_modify(|busy| *busy -= 1);
     }
 
-    /// Says whether the batch was taken in the end.
+    /// Delivers a batch with retries and returns whether it was accepted.
     async fn insist(&self, mut sink: Arc<Sink>, batch: &[Bytes]) -> bool {
         let (mut pause, mut closed) = (GATHERING, self.closed.subscribe());
         loop {
             match self.deliver(&sink, batch).await {
                 Ok(()) => return true,
                 Err(Failure::Final(why)) => {
-                    tracing::warn!(sink = sink.name(), why, "audit events are refused");
+                    tracing::warn!(
+                        sink = sink.name(),
+                        why,
+                        "audit sink rejected a batch of events"
+                    );
                     return false;
                 }
                 Err(Failure::Passing(why)) if pause == GATHERING => {
-                    tracing::warn!(sink = sink.name(), why, "audit events have to wait");
+                    tracing::warn!(
+                        sink = sink.name(),
+                        why,
+                        "cannot deliver audit events; retrying"
+                    );
                 }
                 Err(Failure::Passing(_)) => {}
             }
@@ -110,7 +118,8 @@ impl Auditor {
                 };
             }
             Sink::File(room) => {
-                let nowhere = || Failure::Final("this server has no folder for them".to_owned());
+                let nowhere =
+                    || Failure::Final("this server has no audit log directory".to_owned());
                 let (folder, room) = (self.folder.get().ok_or_else(nowhere)?.clone(), *room);
                 spawn_blocking(move || files::append(&folder, room, &lines))
             }

@@ -1,7 +1,8 @@
-//! The audit log on a disk: an event on each line, in files that are numbered as they were begun (`7.log`). The oldest ones go.
+//! File backend of the audit log, with log rotation. Writes one event per line to sequentially numbered files (`7.log`) and deletes the
+//! oldest.
 //!
-//! Nothing is remembered between two batches, so a server that was killed goes on like any other. Nothing is synced either: the
-//! store's log is on the same disk, and would wait for that.
+//! No state is kept between batches, so a crash needs no recovery. Files are not fsynced, because that would delay the store's log on the
+//! same disk.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -13,22 +14,19 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::io::{AsyncReadExt as _, Take};
 use tokio::task::spawn_blocking;
 
-/// What is read at once.
+/// Read chunk size.
 const PIECE_BYTES: usize = 32 * 1024;
 
-/// How much is kept.
+/// Log retention limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RetentionLimits {
-    /// A file has no more, unless one batch has.
+    /// Maximum file size, unless a single batch is larger.
     pub(super) file_bytes: u64,
-    /// Files beside the one that is written.
+    /// Number of rotated files to keep.
     pub(super) backups: u64,
 }
 
-/// All events that the folder has now, the oldest first; none if it is not there.
-///
-/// # Errors
-/// The disk's.
+/// Streams all events currently in the directory, oldest first. A missing directory yields none.
 pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
     let files = spawn_blocking(move || open_all(&folder)).await??;
     let pieces = |(file, bytes): (File, u64)| {
@@ -37,7 +35,7 @@ pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<B
     Ok(stream::iter(files).map(pieces).map(Ok::<_, io::Error>).try_flatten().boxed())
 }
 
-/// Adds lines: all of them, or none.
+/// Appends either all of the lines or none.
 pub(super) fn append(folder: &Path, room: RetentionLimits, lines: &[Bytes]) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut text = lines.join(&b'\n');
@@ -49,15 +47,15 @@ pub(super) fn append(folder: &Path, room: RetentionLimits, lines: &[Bytes]) -> i
         number = number.saturating_add(1);
         (file, bytes) = open(folder, number)?;
     }
-    // Before the write: that makes room on a full disk.
+    // Delete before writing, to free space on a full disk.
     for old in numbers.into_iter().filter(|old| number.saturating_sub(*old) > room.backups) {
         fs::remove_file(path(folder, old))?;
     }
-    // Half a line would spoil the next one. If this fails too, `open` sees to it.
+    // A partial line would corrupt the next one. If truncation fails too, `open` terminates the line.
     file.write_all(&text).inspect_err(|_| drop(file.set_len(bytes)))
 }
 
-/// A file to add to, and its length. A line that a power cut has left open is ended.
+/// Opens a file for appending and returns its length. Terminates a partial line left by a power loss.
 fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
     let mut file =
         OpenOptions::new().read(true).append(true).create(true).open(path(folder, number))?;
@@ -72,7 +70,7 @@ fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
     Ok((file, bytes.saturating_add(1)))
 }
 
-/// With their lengths. What is open can be read to its end, whatever goes meanwhile.
+/// Opens all log files and returns their lengths. Open files stay readable even if rotation deletes them.
 fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
     let numbers = unless_gone(numbers(folder))?.unwrap_or_default();
     let mut files = Vec::new();
@@ -100,7 +98,7 @@ fn unless_gone<Found>(found: io::Result<Found>) -> io::Result<Option<Found>> {
     }
 }
 
-/// Of the files that are there, rising.
+/// Returns the numbers of the existing log files in ascending order.
 fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(folder)? {

@@ -1,16 +1,16 @@
-//! What an event has of the objects in a request and in its answer. Pure.
+//! Redaction and size limits for request and response objects in audit events. No I/O.
 
 use serde_json::Value;
 
 use super::policy::AuditDecision;
 use crate::request_info::Object;
 
-/// A larger object is left out: a few of them would fill a queue.
+/// Larger objects are omitted, because a few of them would fill a queue.
 pub(super) const OBJECT_BYTES: usize = 256 * 1024;
-/// What stands where a token stood.
+/// Placeholder for a redacted token.
 const HIDDEN: &str = "[redacted]";
 
-/// How the objects of one request are kept.
+/// Options for recording the objects of one request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ObjectRedaction {
     have_tokens: bool,
@@ -18,14 +18,14 @@ pub(super) struct ObjectRedaction {
 }
 
 impl ObjectRedaction {
-    /// `None` if what travels is no object of the API.
+    /// Returns `None` if the body is not an API object.
     pub(super) fn of(object: &Object, verdict: &AuditDecision) -> Option<Self> {
         let have_tokens = have_tokens(object);
         let omit_managed_fields = verdict.omits_managed_fields;
         (!is_config(object)).then_some(Self { have_tokens, omit_managed_fields })
     }
 
-    /// The object as an event has it; `None` if it is too large.
+    /// Returns the redacted object, or `None` if it is too large.
     pub(super) fn keep(self, mut object: Value) -> Option<Value> {
         if self.have_tokens {
             hide_tokens(&mut object);
@@ -39,12 +39,12 @@ impl ObjectRedaction {
     }
 }
 
-/// Whether a refusal that quotes what was sent would give a secret away.
+/// Returns true if an error that quotes the request could leak a secret.
 pub(super) fn is_secret(object: &Object) -> bool {
     is_config(object) || have_tokens(object) || matches!(names(object), ("", "secrets", _))
 }
 
-/// A machine's config has the cluster's secrets.
+/// Machine configs contain the cluster's secrets.
 fn is_config(object: &Object) -> bool {
     names(object) == ("podium.dev", "machines", "config")
 }
@@ -60,8 +60,8 @@ fn names(object: &Object) -> (&str, &str, &str) {
     (&object.api_group, &object.resource, &object.subresource)
 }
 
-/// Wherever they are, as a table has its objects further down. `kubectl apply` repeats the whole object in an annotation, and a
-/// refusal may quote it.
+/// Redacts tokens at any depth, since a Table nests its objects. Also drops annotations and messages: `kubectl apply` copies the object
+/// into an annotation, and an error may quote it.
 fn hide_tokens(object: &mut Value) {
     let mut waiting = vec![object];
     while let Some(value) = waiting.pop() {

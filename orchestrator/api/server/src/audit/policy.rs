@@ -1,4 +1,4 @@
-//! How much is written down of a request: a Policy of `audit.k8s.io/v1`. The first rule that fits counts. Pure.
+//! Audit policy evaluation (`audit.k8s.io/v1` Policy). The first matching rule wins. No I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +16,14 @@ pub(super) enum Level {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
     RequestReceived,
-    /// Only of answers that go on.
+    /// Emitted only for long-running requests.
     ResponseStarted,
     ResponseComplete,
-    /// Never: a panic ends the server.
+    /// Never emitted: a panic terminates the server.
     Panic,
 }
 
-/// What is written of one request.
+/// The audit level and omissions for one request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct AuditDecision {
     pub(super) level: Level,
@@ -63,7 +63,7 @@ struct Resources {
 }
 
 impl Policy {
-    /// `None` if nothing is written. There is no user where what was shown has proven nothing.
+    /// Returns `None` if the request is not audited. `user` is `None` if authentication failed.
     pub(super) fn verdict(
         &self,
         user: Option<&User>,
@@ -101,7 +101,7 @@ impl Resources {
         let fits = |pattern: &String| match pattern.split_once('/') {
             None if pattern == "*" => true,
             None => *pattern == object.resource && object.subresource.is_empty(),
-            // As in Kubernetes, that is the objects themselves, too.
+            // As in Kubernetes, this pattern also matches the resource itself.
             Some((resource, "*")) => resource == object.resource,
             Some((resource, part)) => {
                 let is_of_it = resource == "*" || resource == object.resource;
@@ -114,7 +114,7 @@ impl Resources {
     }
 }
 
-/// A list that is empty asks for nothing.
+/// An empty list matches everything.
 fn any<Item>(list: &[Item], fits: impl Fn(&Item) -> bool) -> bool {
     list.is_empty() || list.iter().any(fits)
 }

@@ -1,4 +1,4 @@
-//! Events that wait for a sink, in bounded room; and the count of those that were dropped. No I/O.
+//! Bounded queue of audit events for a sink, with a count of dropped events. No I/O.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::webhook_client::WebhookTarget;
 
 const KIB: usize = 1024;
 
-/// Where events go.
+/// An audit backend.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sink {
     File(RetentionLimits),
@@ -19,24 +19,24 @@ pub(super) enum Sink {
     MachineLog,
 }
 
-/// Of the sinks of one kind.
+/// The event queue for one type of sink.
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Each with the sink that it was made for.
+    /// Pending events, each with its destination.
     waiting: VecDeque<(Arc<Sink>, Bytes)>,
     bytes: usize,
-    /// Whether somebody will take them.
+    /// Whether a task is draining the queue.
     is_served: bool,
-    /// Since the server began.
+    /// Events dropped since the server started.
     dropped: u64,
-    /// How many of them an event has told of.
+    /// The drop count last reported in an audit event.
     mentioned: u64,
-    /// And the machine's log.
+    /// The drop count last reported in the machine log.
     said: u64,
 }
 
 impl Sink {
-    /// Which queue is its.
+    /// Returns the index of the sink's queue.
     pub(super) fn place(&self) -> usize {
         match self {
             Self::File(_) => 0,
@@ -45,7 +45,7 @@ impl Sink {
         }
     }
 
-    /// As the AuditLog calls it.
+    /// Returns the sink's field name in the AuditLog.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::File(_) => "file",
@@ -54,24 +54,24 @@ impl Sink {
         }
     }
 
-    /// How many bytes may wait, and how many go at once.
+    /// Returns the queue capacity and the batch size, in bytes.
     fn bounds(&self) -> (usize, usize) {
         match self {
-            // Some 6,000 events: minutes of an ordinary cluster, seconds of one that writes all it can.
+            // About 6,000 events: minutes at typical load, seconds at peak write load.
             Self::File(_) | Self::Webhook(_) => (4096 * KIB, 1024 * KIB),
-            // What a serial console prints between two batches. Whoever else logs would wait behind more.
+            // A serial console can print this much between batches. More would block other log writers.
             Self::MachineLog => (256 * KIB, 2 * KIB),
         }
     }
 }
 
-/// An event as sinks get it.
+/// Serializes an event for the sinks.
 pub(super) fn line(event: &Value) -> Bytes {
     event.to_string().into_bytes().into_boxed_slice().into()
 }
 
 impl Queue {
-    /// Takes an event and its [`line`] if there is room. Says whether somebody has to begin to serve the queue.
+    /// Queues an event's [`line`] unless the queue is full. Returns true if the caller must start a drain task.
     pub(super) fn push(&mut self, sink: &Arc<Sink>, event: &Value, mut text: Bytes) -> bool {
         if self.bytes + text.len() > sink.bounds().0 {
             self.count_dropped(sink, 1);
@@ -87,7 +87,7 @@ impl Queue {
         !std::mem::replace(&mut self.is_served, true)
     }
 
-    /// The oldest events, as far as they go to one sink at once. `None` ends the service.
+    /// Takes the next batch for a single sink. On `None`, the drain task must exit.
     pub(super) fn take(&mut self) -> Option<(Arc<Sink>, Vec<Bytes>)> {
         let Some((sink, first)) = self.waiting.pop_front() else {
             (self.is_served, self.waiting) = (false, VecDeque::new());
@@ -105,7 +105,7 @@ impl Queue {
         Some((sink, batch))
     }
 
-    /// They are lost. That is said whenever the sum has doubled, and by the next event that finds room.
+    /// Counts dropped events. The total is logged whenever it doubles, and annotated on the next queued event.
     pub(super) fn count_dropped(&mut self, sink: &Sink, events: usize) {
         self.dropped = self.dropped.saturating_add(events as u64);
         if self.dropped >= self.said.saturating_mul(2) {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_finds_no_room_is_counted_and_the_next_event_says_so() {
+    fn dropped_events_are_counted_and_reported_in_the_next_event() {
         let (mut queue, sink) = (Queue::default(), Arc::new(Sink::MachineLog));
         let event = json!({"a": "x".repeat(KIB - 8)});
         let begun = (0..300).filter(|_| queue.push(&sink, &event, line(&event))).count();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_for_one_sink() {
+    fn batch_contains_events_for_one_sink_only() {
         let mut queue = Queue::default();
         for backups in [1, 1, 2] {
             let sink = Arc::new(Sink::File(RetentionLimits { file_bytes: 1, backups }));

@@ -1,11 +1,11 @@
-//! Whose keys are an administrator's: that of the machine's config and those on record, but for the revoked. Pure.
+//! Admin key set and rotation: the key in the machine config plus those in the store, minus revoked keys. No I/O.
 //!
 //! ```text
-//!   an administrator admits a key ──► both count ──► whoever comes with it revokes all others
+//!   an admin adds a key ──► both keys are valid ──► a request with the new key revokes all others
 //! ```
 //!
-//! Only a key that has just been used can be the one that is left, so nobody is locked out by a slip. A key that is new in a machine's
-//! config always counts there: who owns the machines can get in.
+//! The surviving key is always the one just used, which prevents accidental lockout. A new key in a machine's config is always valid on
+//! that machine, so the owner of the machines can regain access.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::client_certificate::AdminKey;
 use super::identity;
 
-/// Where they are in the store; nowhere until a key is admitted. Outside of `/registry/`: no object of the API is there.
+/// Store key of the record, which is absent until a key is added. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/administrators";
-/// More than one are left by commands that were broken off.
+/// Maximum number of added keys. Interrupted rotations leave more than one.
 const ADMITTED_MAX: usize = 8;
 
-/// As they are kept: JSON, whose fields may grow. A key is named by its fingerprint ([`identity`]).
+/// The stored admin keys, as JSON that may gain fields. Keys are identified by fingerprint ([`identity`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Administrators {
@@ -29,25 +29,25 @@ pub struct Administrators {
     revoked: BTreeSet<String>,
 }
 
-/// Why nothing is changed.
+/// Error from changing the admin keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminKeyError {
-    /// It may be in other hands.
-    #[error("this key was revoked, and stays so")]
+    /// A revoked key may be compromised.
+    #[error("this key was revoked and cannot be used again")]
     Revoked,
-    /// Another administrator was faster.
-    #[error("your key is no administrator's any more")]
+    /// Another administrator revoked the caller's key first.
+    #[error("your key is no longer an admin key")]
     Unknown,
 }
 
 impl Administrators {
-    /// Those of a state.
+    /// Loads the admin keys from a store view.
     #[must_use]
     pub fn of(state: &View) -> Self {
         state.get(KEY).map(|record| Self::read(&record.value)).unwrap_or_default()
     }
 
-    /// Those of a record. One that cannot be read leaves the config's key: without any, nobody could mend it.
+    /// Parses the record. If it is corrupt, the configured key stays valid so that an administrator can repair it.
     #[must_use]
     pub fn read(record: &[u8]) -> Self {
         serde_json::from_slice(record).unwrap_or_default()
@@ -59,29 +59,29 @@ impl Administrators {
         !self.is_revoked(key) && (key == configured || self.admitted.contains(&identity(&key.0)))
     }
 
-    /// Whether a key is good for nothing, for ever.
+    /// Returns true if the key is revoked. Revocation is permanent.
     #[must_use]
     pub fn is_revoked(&self, key: &AdminKey) -> bool {
         self.revoked.contains(&identity(&key.0))
     }
 
-    /// The fingerprints of all that count.
+    /// Returns the fingerprints of all valid keys.
     #[must_use]
     pub fn fingerprints(&self, configured: &AdminKey) -> BTreeSet<String> {
         let all = self.admitted.iter().cloned().chain([identity(&configured.0)]);
         all.filter(|it| !self.revoked.contains(it)).collect()
     }
 
-    /// Tells the times between revocations apart; `None` before the first.
+    /// Returns an epoch that changes with each revocation, or `None` before the first.
     #[must_use]
     pub fn era(&self) -> Option<String> {
         (!self.revoked.is_empty()).then(|| self.revoked.len().to_string())
     }
 
-    /// Lets one more key count. Of too many the oldest goes, but never that of who asks.
+    /// Adds a key. At the limit, evicts the oldest key other than the caller's.
     ///
     /// # Errors
-    /// One of the two keys was revoked.
+    /// Fails if the new key or the caller's key is revoked.
     pub fn admit(&mut self, key: &AdminKey, asker: Option<&AdminKey>) -> Result<(), AdminKeyError> {
         if asker.is_some_and(|asker| self.is_revoked(asker)) {
             return Err(AdminKeyError::Unknown);
@@ -100,10 +100,10 @@ impl Administrators {
         Ok(())
     }
 
-    /// Revokes all keys but that of who asks.
+    /// Revokes all keys except the caller's.
     ///
     /// # Errors
-    /// That is none of them.
+    /// Fails if the caller's key is not an admin key.
     pub fn keep_only(
         &mut self,
         asker: &AdminKey,
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_who_revoke_each_other_one_is_left() {
+    fn mutual_revocation_leaves_one_key() {
         let (mut all, configured) = (Administrators::default(), key(0));
         for new in [1, 2] {
             all.admit(&key(new), Some(&configured)).expect("admitted");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_are_broken_off_do_not_push_the_last_key_out() {
+    fn interrupted_rotations_do_not_evict_the_callers_key() {
         let (mut all, configured) = (Administrators::default(), key(0));
         all.admit(&key(1), None).expect("admitted");
         all.keep_only(&key(1), &configured).expect("it counts");

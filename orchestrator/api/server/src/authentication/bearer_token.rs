@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_stands_in_its_header_or_among_the_protocols_of_a_browser() {
+    fn token_is_read_from_header_or_websocket_subprotocol() {
         let found = |name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().expect("a header"));

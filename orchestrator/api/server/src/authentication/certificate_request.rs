@@ -1,4 +1,4 @@
-//! What a CertificateSigningRequest asks for: PKCS#10 (RFC 2986) in PEM, in base64.
+//! Parser for the request in a CertificateSigningRequest (CSR): base64-encoded PEM of PKCS#10 (RFC 2986).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,13 +8,13 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 use x509_parser::x509::X509Name;
 
-/// Signs certificates by which people and programs are clients of the API.
+/// The signer name for API client certificates.
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 
-/// A request whose sender has shown that the key is theirs. Its parts are DER.
+/// A CSR with verified proof of possession. All fields are DER.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateRequest {
-    /// Whom the certificate is to name.
+    /// The requested subject.
     pub subject: Vec<u8>,
     /// The SubjectPublicKeyInfo.
     pub key: Vec<u8>,
@@ -22,25 +22,25 @@ pub struct CertificateRequest {
     pub alternative_names: Option<Vec<u8>>,
 }
 
-/// Why something is no request.
+/// CSR parse error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// Not the text that it should be.
+    /// Invalid base64, PEM or PEM label.
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     Form,
-    /// Something else is inside.
-    #[error("the request cannot be read")]
+    /// The content is not PKCS#10.
+    #[error("cannot parse the certificate request as PKCS#10")]
     Unreadable,
-    /// Somebody else's key, or an algorithm that is not known.
+    /// Signed with a different key or an unknown algorithm.
     #[error("the request is not signed with its key")]
     Signature,
 }
 
 impl CertificateRequest {
-    /// Reads what stands in `spec.request`.
+    /// Parses `spec.request`.
     ///
     /// # Errors
-    /// When it is no request, or was not signed with its own key.
+    /// Fails if the CSR is malformed or not signed with its own key.
     pub fn read(text: &str) -> Result<Self, RequestError> {
         let pem = STANDARD.decode(text).map_err(|_| RequestError::Form)?;
         let (_, pem) = parse_x509_pem(&pem).map_err(|_| RequestError::Form)?;
@@ -50,10 +50,10 @@ impl CertificateRequest {
         Self::from_der(&pem.contents)
     }
 
-    /// Reads a request that is not wrapped in PEM, as those for pods are.
+    /// Parses a DER request, as used for pod certificates.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if the CSR is malformed or not signed with its own key.
     pub fn from_der(der: &[u8]) -> Result<Self, RequestError> {
         let read = X509CertificationRequest::from_der(der);
         let (_, request) = read.map_err(|_| RequestError::Unreadable)?;
@@ -73,7 +73,7 @@ impl CertificateRequest {
         })
     }
 
-    /// The groups that the certificate would name.
+    /// Returns the subject's organizations, which become the user's groups.
     #[must_use]
     pub fn organizations(&self) -> Vec<String> {
         let Ok((_, subject)) = X509Name::from_der(&self.subject) else { return Vec::new() };

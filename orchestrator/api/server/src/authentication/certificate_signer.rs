@@ -1,12 +1,12 @@
-//! Certificates for people, as the server gives them out. Who has the authority's key signs them: the node.
+//! Client certificate signer interface. The node implements it, because it holds the CA key.
 
 use crate::status::Status;
 
-/// See the module.
+/// Issues client certificates for users.
 pub trait ClientCertSigner: Send + Sync {
-    /// A certificate, in PEM, by which the API knows the person of this name and uid, for the key of a request (PKCS#10 in DER).
+    /// Issues a PEM client certificate for the Person with this name and UID, using the key of a CSR (PKCS#10 in DER).
     ///
     /// # Errors
-    /// 400 for what is no request, or not signed with its key.
+    /// 400 if the CSR is malformed or not signed with its own key.
     fn certify_person(&self, name: &str, uid: &str, request: &[u8]) -> Result<String, Status>;
 }

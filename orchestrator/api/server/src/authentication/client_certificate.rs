@@ -1,10 +1,13 @@
-//! From a client's certificate to a user.
+//! X.509 client certificate authentication (mutual TLS).
 //!
-//! Two sorts of certificates count: those signed by the cluster's CA (common name: user, organizations: groups, the attribute
-//! that Kubernetes has for it: uid), and any certificate whose key is the administrator's, which the machine config pins or the
-//! store has ([`super::admin_keys`]). Such a one says nothing but its key, and its dates do not bind. [`ClientVerifier`] lets a client without a certificate in: it is anonymous.
+//! Two kinds of certificate are accepted:
+//! - Certificates signed by the cluster CA. The common name is the user, the organizations are the groups, and Kubernetes' UID attribute is
+//!   the UID.
+//! - Any certificate for an admin key, pinned in the machine config or stored ([`super::admin_keys`]). Only its key matters; its validity
+//!   period is ignored.
 //!
-//! The TLS session proves that the client holds the key (its CertificateVerify is checked here too).
+//! [`ClientVerifier`] accepts clients without a certificate as anonymous. The TLS handshake proves possession of the key (CertificateVerify
+//! is also checked here).
 
 use std::sync::Arc;
 
@@ -26,17 +29,16 @@ use super::admin_keys::Administrators;
 use super::{INTERNAL, UID_ATTRIBUTE, User};
 use crate::key_rotation::RotationRing;
 
-/// Where the cluster's authority is in the store. Outside of `/registry/`: no object of the API is there.
+/// Store key of the cluster CA. It is outside `/registry/`, so it is not an API object.
 pub const AUTHORITY: &str = "/podium/authority";
 
-/// Why a verifier cannot be made.
+/// Error from building a client certificate verifier.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// The CA's certificate is not one.
+    /// The CA certificate is invalid.
     #[error("the certificate of the cluster's CA cannot be used")]
     Authority(#[source] rustls::Error),
-    /// No verifier can be made of the CA's certificate.
-    #[error("no client verifier can be made")]
+    #[error("cannot build the client certificate verifier")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
 }
 
@@ -52,7 +54,7 @@ impl AdminKey {
         Some(Self(certificate.public_key().raw.to_vec()))
     }
 
-    /// The key of a PKCS#10 request in DER, if it has signed that.
+    /// Returns the public key of a DER PKCS#10 request, if its signature is valid.
     #[must_use]
     pub fn requested(request: &[u8]) -> Option<Self> {
         let (_, request) = X509CertificationRequest::from_der(request).ok()?;
@@ -67,20 +69,21 @@ impl AdminKey {
     }
 }
 
-/// What is read here of an authority's key.
+/// The part of a stored CA entry that verification needs.
 #[derive(Deserialize)]
 struct Root {
     certificate: String,
 }
 
-/// The certificates of the authority that are trusted, in DER; `None` if the state has no authority.
+/// Returns the trusted CA certificates in DER, or `None` if the store has no CA.
 fn roots(state: &View) -> Option<Vec<Vec<u8>>> {
     let ring = serde_json::from_slice::<RotationRing<Root>>(&state.get(AUTHORITY)?.value).ok();
     let all = ring.iter().flat_map(RotationRing::entries);
     Some(all.flat_map(|it| pem::read(&it.key.certificate).unwrap_or_default()).collect())
 }
 
-/// Whether a root that is trusted now has signed a certificate. Where the state has none, a server has its own, which stays.
+/// Returns true if a currently trusted root signed the certificate. Always true if the store has no CA, because the server then uses a
+/// fixed one.
 pub(crate) fn is_vouched_for(leaf: &CertificateDer<'_>, state: &View) -> bool {
     let Some(roots) = roots(state) else { return true };
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
@@ -89,9 +92,9 @@ pub(crate) fn is_vouched_for(leaf: &CertificateDer<'_>, state: &View) -> bool {
     })
 }
 
-/// Whom a verified chain of certificates names; anonymous if there is none.
+/// Returns the user that a certificate chain identifies, or the anonymous user without a chain.
 ///
-/// Call it only with chains that [`ClientVerifier`] has let through.
+/// The chain must have been verified by [`ClientVerifier`].
 #[must_use]
 pub fn user_of(chain: Option<&[CertificateDer<'_>]>, admin: &AdminKey) -> User {
     let Some(leaf) = chain.and_then(<[_]>::first) else { return User::anonymous() };
@@ -104,7 +107,7 @@ pub fn user_of(chain: Option<&[CertificateDer<'_>]>, admin: &AdminKey) -> User {
     let groups = subject.iter_organization().filter_map(|group| group.as_str().ok());
     match name {
         Some(name) if !name.is_empty() => {
-            // Only this program's own parts are in that group.
+            // The internal group is reserved for in-process components.
             let groups = groups.filter(|group| *group != INTERNAL).map(str::to_owned);
             User { uid: uid(subject), ..User::authenticated(name, groups) }
         }
@@ -115,11 +118,11 @@ pub fn user_of(chain: Option<&[CertificateDer<'_>]>, admin: &AdminKey) -> User {
 fn uid(subject: &X509Name<'_>) -> Option<String> {
     let attribute = Oid::from(&UID_ATTRIBUTE).ok()?;
     let uid = subject.iter_by_oid(&attribute).next()?;
-    // One that cannot be read is nobody's.
+    // An undecodable UID matches no user.
     Some(uid.as_str().unwrap_or_default().to_owned())
 }
 
-/// Lets in the cluster's own certificates, the administrator's key, and clients without a certificate.
+/// Accepts certificates from the cluster CA, admin keys, and clients without a certificate.
 #[derive(Debug)]
 pub struct ClientVerifier {
     trust: Trust,
@@ -128,9 +131,9 @@ pub struct ClientVerifier {
 }
 
 enum Trust {
-    /// One authority, for ever.
+    /// A single fixed CA.
     Fixed(Arc<dyn ClientCertVerifier>),
-    /// The authority and the administrators that the store has at the time of a handshake.
+    /// The CA and admin keys in the store at handshake time.
     OnRecord(Arc<dyn StoreHandle>),
 }
 
@@ -141,10 +144,10 @@ impl std::fmt::Debug for Trust {
 }
 
 impl ClientVerifier {
-    /// A verifier for one CA (its certificate in DER) and one pinned key.
+    /// Creates a verifier for one CA (a DER certificate) and one pinned key.
     ///
     /// # Errors
-    /// When the certificate cannot be an authority.
+    /// Fails if the certificate is not usable as a trust anchor.
     pub fn new(
         authority: CertificateDer<'static>,
         admin: AdminKey,
@@ -154,7 +157,7 @@ impl ClientVerifier {
         Ok(Arc::new(Self { trust, admin, provider }))
     }
 
-    /// A verifier for whomever the store trusts, and for one pinned key unless that is revoked there.
+    /// Creates a verifier that trusts the store's CA and admin keys, plus one pinned key unless it is revoked.
     #[must_use]
     pub fn on_record(
         store: Arc<dyn StoreHandle>,
@@ -183,7 +186,7 @@ impl ClientCertVerifier for ClientVerifier {
         false
     }
 
-    /// None: clients leave out a certificate whose issuer is not hinted at, and the administrator's is its own issuer.
+    /// Sends no CA hints: clients omit a certificate whose issuer is not listed, and the admin's is self-signed.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

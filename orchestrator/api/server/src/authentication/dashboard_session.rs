@@ -1,8 +1,8 @@
-//! Passes: by what a browser is somebody who has a certificate elsewhere.
+//! Dashboard session tokens, which let a browser act as a user who holds a client certificate.
 //!
-//! A pass names a user as their certificate does, and is signed by the keys for tokens; nobody keeps it. It is worth less than the
-//! certificate in three ways: it ends soon, it only reads, and only what the page shows. To read everything would be to be the user for
-//! good: Secrets and machines' configs hold credentials. Roles are asked as always, and a person's pass ends with the Person.
+//! A session token carries the certificate's identity, is signed with the service account token keys, and is not stored. It is short-lived,
+//! read-only, and limited to the resources that the dashboard shows. Unrestricted reads would give permanent access, because Secrets and
+//! machine configs hold credentials. RBAC still applies, and deleting a Person invalidates their sessions.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use serde::{Deserialize, Serialize};
 use super::User;
 use crate::authentication::tokens::{KeyError, Keys};
 
-/// The life of a pass that nobody says.
+/// Default session lifetime.
 pub(crate) const DEFAULT_SECONDS: u32 = 3600;
-/// A night on call.
+/// Maximum session lifetime: one on-call night.
 pub(crate) const SECONDS_MAX: u32 = 12 * 3600;
 
-/// In its header, so that it is taken for no other token, and no other for it (RFC 8725, 3.11).
+/// Explicit JWT type, which prevents confusion with other tokens (RFC 8725, 3.11).
 const FORM: &str = "podium-pass+jwt";
-/// Among a user's extras, where the audit log shows it: when the pass ends that they have shown.
+/// User extra that holds the session's expiry. It appears in the audit log.
 const ENDS: &str = "podium.dev/pass-ends";
 
-/// Group, resource and subresource of all that the page shows.
+/// Group, resource and subresource of everything that the dashboard shows.
 const SHOWN: [(&str, &str, &str); 17] = [
     ("", "events", ""),
     ("", "namespaces", ""),
@@ -43,35 +43,35 @@ const SHOWN: [(&str, &str, &str); 17] = [
     ("podium.dev", "troubles", ""),
 ];
 
-/// What a pass says.
+/// Session token claims.
 #[derive(Serialize, Deserialize)]
 struct SessionToken {
     user: String,
     groups: Vec<String>,
     uid: Option<String>,
-    /// In seconds since 1970.
+    /// Expiry in Unix seconds.
     exp: i64,
 }
 
-/// A pass of a user, which ends at that second.
+/// Issues a session token that expires at `exp`.
 pub(crate) fn give(keys: &Keys, user: &User, exp: i64) -> Result<String, KeyError> {
     let User { name, groups, uid, .. } = user.clone();
     keys.sign_as(FORM, &SessionToken { user: name, groups, uid, exp })
 }
 
-/// Whose a pass is; `None` if it is none, or none any more.
+/// Returns the token's user, or `None` if the token is invalid or expired.
 pub(crate) fn open(keys: &Keys, text: &str, now: i64) -> Option<User> {
     let SessionToken { user, groups, uid, exp } = keys.open_as(FORM, text)?;
     let extra = BTreeMap::from([(ENDS.to_owned(), vec![exp.to_string()])]);
     (now < exp).then(|| User { uid, extra, ..User::of(user, groups) })
 }
 
-/// When the pass ends by which somebody is known; `None` if they are known by something else.
+/// Returns the expiry of the user's session, or `None` if the user has another kind of credential.
 pub(crate) fn end(user: &User) -> Option<i64> {
     user.extra.get(ENDS)?.first()?.parse().ok()
 }
 
-/// Whether a pass is good for reading this.
+/// Returns true if a dashboard session may read this resource.
 pub(crate) fn reads(names: &GroupResource, subresource: &str) -> bool {
     SHOWN.iter().any(|it| *it == (&*names.group, &*names.resource, subresource))
 }
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_its_user_until_its_end_and_no_other_token() {
+    fn session_token_expires_and_is_distinct_from_other_tokens() {
         let (keys, anna) = (keys(), User { uid: Some("7".to_owned()), ..User::admin() });
         let pass = give(&keys, &anna, 100).expect("signed");
         let user = open(&keys, &pass, 99).expect("it counts");

@@ -1,15 +1,14 @@
-//! Signing in by others: ID tokens of providers of OpenID Connect (Core 1.0, section 3.1.3.7), which IdentityProviders name.
+//! OIDC authentication. Validates ID tokens (OpenID Connect Core 1.0, section 3.1.3.7) from the configured IdentityProviders.
 //!
 //! ```text
-//!  a token ── whose, for whom, until when? ── signed by a key that is known? ── yes ──► what it says ──► a user
-//!                                                  └─ no: the provider is asked, unless it was a moment ago
+//!  token ── issuer, audience, expiry ── signed by a cached key? ── yes ──► claim mapping ──► user
+//!                                            └─ no: refresh the JWKS, unless just refreshed
 //! ```
 //!
-//! Nothing is kept of a token or a user. A token counts until its time is over, its key is withdrawn, or its IdentityProvider changes
-//! against it; all that is looked at with each request.
+//! Tokens and users are not stored. A token is valid until it expires, its key is withdrawn, or its IdentityProvider no longer accepts it.
+//! Every request checks all three.
 //!
-//! Invariant: nobody is through a provider one of the cluster's own: no administrator, node, ServiceAccount or Person, and in no group
-//! of theirs.
+//! Invariant: a provider cannot assert a cluster identity (administrator, node, ServiceAccount or Person) or any of their groups.
 
 mod jwt;
 mod key_cache;
@@ -32,53 +31,55 @@ use provider::Provider;
 
 pub(crate) use key_cache::PendingFetch;
 
-/// Why a token counts for nothing. Only a TokenReview and the server's log tell it.
+/// The reason for rejecting a token. Disclosed only in TokenReviews and the server log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SignInError {
     #[error("invalid bearer token")]
     Unknown,
-    #[error("oidc: the token is for none of the provider's audiences")]
+    #[error("oidc: token matches none of the provider's audiences")]
     Audience,
     #[error("oidc: token is expired")]
     Expired,
-    #[error("oidc: the token's time has not come")]
+    #[error(
+        "oidc: token is not valid yet; check the clocks of the cluster and the identity provider"
+    )]
     Early,
-    #[error("oidc: no key of the provider has signed the token")]
+    #[error("oidc: token is not signed by any key of the provider")]
     Signature,
-    #[error("oidc: the provider's keys cannot be had: {0}")]
+    #[error("oidc: cannot fetch the provider's keys: {0}")]
     Keys(String),
-    #[error("oidc: the claim {0:?} is missing, or not as it has to be")]
+    #[error("oidc: the claim {0:?} is missing or invalid")]
     Claim(String),
-    #[error("oidc: the name {0:?} is the cluster's own")]
+    #[error("oidc: the name {0:?} is reserved for cluster identities")]
     Reserved(String),
 }
 
-/// A token is none that counts, as far as is known now.
+/// A token rejection based on the currently cached keys.
 pub(crate) struct UnverifiedToken {
     pub(crate) error: SignInError,
-    /// Keys by which it may be one after all.
+    /// A pending key refresh that may still validate the token.
     pub(crate) coming: Option<PendingFetch>,
 }
 
-/// That a token has counted, and on what that has rested.
+/// A successful token validation, with the provider and keys that it depends on.
 pub(crate) struct VerifiedToken {
     pub(crate) user: User,
-    /// In seconds since 1970.
+    /// Expiry in Unix seconds.
     expires: i64,
     provider: Arc<CachedProvider>,
     keys: Arc<KeySet>,
 }
 
-/// The providers of a cluster, as one server knows them.
+/// One server's view of the cluster's OIDC providers.
 pub(crate) struct OidcProviders {
     environment: Environment,
     /// The issuer of service account tokens, which no provider may claim.
     cluster_issuer: String,
-    /// Where keys are fetched: not on the strangers' thread, and whether or not the client stays.
+    /// Runtime for key fetches, which run off the thread for unauthenticated clients and survive client disconnects.
     home: Handle,
     prefix: String,
     read: DecodeCache<Vec<Arc<CachedProvider>>>,
-    /// They outlive changes of their IdentityProviders: a provider may be down then.
+    /// Key caches survive IdentityProvider updates, because the provider may be down at that time.
     caches: Mutex<Vec<Arc<KeyCache>>>,
 }
 
@@ -106,13 +107,13 @@ impl OidcProviders {
         }
     }
 
-    /// Whose a token is. Does not wait. What is cheap is looked at first: anybody can send one.
+    /// Authenticates a token without blocking. Cheap checks run first, since any client can send a token.
     pub(crate) fn open(&self, text: &str) -> Result<VerifiedToken, UnverifiedToken> {
         let (state, now) =
             (self.environment.store.local(), self.environment.clock.now().wall.as_second());
         let all = self.all(&state);
         let token = if all.is_empty() { None } else { Token::parse(text) };
-        // The cluster's own tokens count only as long as what they name.
+        // Exclude service account tokens, which are valid only while their bound objects exist.
         let token = token.filter(|token| token.claims["iss"] != self.cluster_issuer);
         let token = token.ok_or(SignInError::Unknown)?;
         let mut issuers = all.iter().filter(|it| it.provider.has_issued(&token.claims)).peekable();
@@ -135,7 +136,7 @@ impl OidcProviders {
         Ok(VerifiedToken { user, expires, provider: Arc::clone(known), keys })
     }
 
-    /// The same, with the keys that are coming.
+    /// Authenticates a token, waiting for a pending key refresh if needed.
     pub(crate) async fn open_patiently(&self, text: &str) -> Result<VerifiedToken, SignInError> {
         match self.open(text) {
             Err(UnverifiedToken { coming: Some(coming), .. }) => {
@@ -146,7 +147,7 @@ impl OidcProviders {
         }
     }
 
-    /// Whether all is as it was when a token counted. If not, it has to be opened again.
+    /// Returns true if an earlier validation still holds. Otherwise the token must be validated again.
     pub(crate) fn holds(&self, pass: &VerifiedToken) -> bool {
         let state = self.environment.store.local();
         self.environment.clock.now().wall.as_second() < pass.expires
@@ -155,7 +156,7 @@ impl OidcProviders {
             && !is_a_person(&pass.user, &state)
     }
 
-    /// In the order of their names.
+    /// Returns all providers, sorted by name.
     fn all(&self, state: &View) -> Arc<Vec<Arc<CachedProvider>>> {
         self.read.recall(&self.prefix, || state.range(&self.prefix), |records| self.know(records))
     }
@@ -175,7 +176,7 @@ impl OidcProviders {
     }
 }
 
-/// Whether a Person has the name: roles that are bound to it are meant for who has its certificate.
+/// Returns true if a Person has this name. Roles bound to the name are meant for the holder of that Person's certificate.
 fn is_a_person(user: &User, state: &View) -> bool {
     state.get(&person::storage_key(&user.name)).is_some()
 }

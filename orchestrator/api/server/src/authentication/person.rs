@@ -1,7 +1,7 @@
-//! People: users that the cluster has on record.
+//! Revocable users, stored as Person objects.
 //!
-//! A certificate cannot be taken back. So that of a person names its Person object ([`User::uid`](super::User::uid)), and the person is
-//! nobody any more as soon as that is deleted, whoever has the name next.
+//! Client certificates cannot be revoked, so a user's certificate carries the UID of their Person ([`User::uid`](super::User::uid)).
+//! Deleting the Person invalidates the certificate, even if the name is reused.
 
 use podium_store::View;
 use podium_types::kind::resources;
@@ -11,10 +11,10 @@ use serde_json::Value;
 use super::admin_keys::{self, Administrators};
 use super::{MASTERS, User, dashboard_session};
 
-/// All of them; their certificates have this as organization.
+/// The group of all Persons, set as the organization in their certificates.
 pub const PEOPLE: &str = "podium:people";
 
-/// Whether somebody is a user still; always, if no record says otherwise.
+/// Returns false if the user has been deleted or revoked. Users that depend on no record are always valid.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
     if has_administrators_pass(user) {
@@ -29,7 +29,7 @@ pub fn is_on_record(user: &User, state: &View) -> bool {
     uid == Some(object::uid(&person)) && object::deletion_timestamp(&person).is_none()
 }
 
-/// Where the record is by which somebody ends, if there is one.
+/// Returns the store key of the record that can revoke this user, if any.
 pub(crate) fn record_of(user: &User) -> Option<String> {
     if has_administrators_pass(user) {
         return Some(admin_keys::KEY.to_owned());
@@ -37,7 +37,7 @@ pub(crate) fn record_of(user: &User) -> Option<String> {
     user.is_in(PEOPLE).then(|| storage_key(&user.name))
 }
 
-/// Whom a pass names that is given now. An administrator's names no key, so it ends when any is revoked.
+/// Returns the identity for a new dashboard session. An admin session is not tied to one key, so any key revocation invalidates it.
 pub(crate) fn for_pass(user: &User, state: &View) -> User {
     match user.is_in(MASTERS) {
         true => User { uid: Administrators::of(state).era(), ..user.clone() },
@@ -49,7 +49,7 @@ fn has_administrators_pass(user: &User) -> bool {
     user.is_in(MASTERS) && dashboard_session::end(user).is_some()
 }
 
-/// Where the record of a person is.
+/// Returns the store key of a Person.
 #[must_use]
 pub fn storage_key(name: &str) -> String {
     ObjectKey::new(resources::PEOPLE, "", name).storage_key()
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_is_known_until_the_record_goes_or_is_another() {
+    fn user_is_valid_until_its_person_is_deleted_or_recreated() {
         let store = EphemeralStore::default();
         let put = |name: &str, metadata: Value| Operation::Put {
             key: storage_key(name).into(),

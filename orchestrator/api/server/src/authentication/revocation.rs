@@ -1,7 +1,7 @@
-//! By what a connection was let in, and its end when that counts no more: an administrator's key that is revoked, an authority or a key
-//! for tokens that is dropped.
+//! Credential revocation for open connections. Records the credential that authenticated each connection, and closes the connection when
+//! that admin key is revoked or its CA or token-signing key is retired.
 //!
-//! The handshake alone does not tell: a session that is resumed is not verified again, and keys change while it goes on.
+//! The handshake is not enough: resumed TLS sessions are not verified again, and keys can change while a connection is open.
 
 pub(crate) mod deleted_user;
 
@@ -15,18 +15,18 @@ use crate::authentication::admin_keys::{self, Administrators};
 use crate::authentication::client_certificate::{self, AdminKey, user_of};
 use crate::authentication::{User, tokens};
 
-/// See the module.
+/// The credential that authenticated a connection.
 #[derive(Debug)]
 pub(crate) enum ConnectionCredential {
     /// An administrator's key.
     Key(AdminKey),
-    /// A certificate of the cluster's authority.
+    /// A certificate issued by the cluster CA.
     Certificate(CertificateDer<'static>),
-    /// Tokens, if anything; this key signed them when the connection began.
+    /// No certificate. Holds the ID of the token-signing key at the time the connection opened.
     Tokens(Option<String>),
 }
 
-/// Gives warrants, and knows when they end.
+/// Identifies connection credentials and detects their revocation.
 pub(crate) struct RevocationWatcher {
     store: Arc<dyn StoreHandle>,
     token_keys: tokens::KeyRing,
@@ -35,7 +35,7 @@ pub(crate) struct RevocationWatcher {
 }
 
 impl RevocationWatcher {
-    /// `configured`: the administrator's key of the machine's config.
+    /// `configured` is the admin key in the machine config.
     pub(crate) fn new(store: Arc<dyn StoreHandle>, configured: AdminKey) -> Arc<Self> {
         Arc::new(Self {
             store,
@@ -45,7 +45,7 @@ impl RevocationWatcher {
         })
     }
 
-    /// Tells all connections when keys change, so that none has to watch the store; never returns.
+    /// Notifies all connections of key changes, so that they share one store watch. Never returns.
     pub(crate) async fn follow(self: Arc<Self>) {
         let store = &self.store;
         loop {
@@ -56,7 +56,7 @@ impl RevocationWatcher {
         }
     }
 
-    /// Who has come through a handshake with this chain, and by what; `None` if that counts no more.
+    /// Returns the user and credential for a handshake's certificate chain, or `None` if it is no longer valid.
     pub(crate) fn give(
         &self,
         chain: Option<&[CertificateDer<'_>]>,
@@ -78,12 +78,12 @@ impl RevocationWatcher {
             .then(|| (user_of(chain, &self.configured), warrant))
     }
 
-    /// For a warrant that is given after this call.
+    /// Subscribes to key changes. Call this before authenticating the connection.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// Done when a warrant counts no more.
+    /// Completes when the credential is revoked.
     pub(crate) async fn ended(
         self: Arc<Self>,
         warrant: Arc<ConnectionCredential>,

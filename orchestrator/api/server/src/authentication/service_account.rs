@@ -1,8 +1,8 @@
-//! From what a token says to a user, for as long as it is true.
+//! Validation of bound service account tokens.
 //!
-//! A token counts while the ServiceAccount is there that it is of, and the pod, Secret or node that it is bound to: each with the uid
-//! that it had then. That is looked up at every request in the state that this server has, so the token of a deleted pod ends when the
-//! server hears of the deletion. What is not there may also be younger than that state: then whoever asks can look at a newer one.
+//! A token is valid while its ServiceAccount and its bound pod, Secret or node exist with the same UIDs. Every request checks this against
+//! local state, so a pod's token expires when this server observes the deletion. A missing object may instead be newer than the local
+//! state; the caller can then retry with a fresher view.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +15,22 @@ use serde::Deserialize;
 use super::{SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User};
 use crate::authentication::tokens::{Claims, ObjectRef};
 
-/// Clocks differ, and what is being deleted may have something to finish. Kubernetes' figure.
+/// Leeway for clock skew and for objects that are being deleted, as in Kubernetes.
 const LEEWAY_SECONDS: i64 = 60;
 
-/// Why a token counts for nothing. In Kubernetes' words where it has some.
+/// Token validation error. Uses Kubernetes' wording where it exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Its time is over.
     #[error("service account token has expired")]
     Expired,
-    /// It is for others.
     #[error("token audiences {0:?} is invalid for the target audiences {1:?}")]
     Audience(Vec<String>, Vec<String>),
-    /// What it is bound to is not there: any more, or yet.
-    #[error("{0} {1:?} is not there, or is another")]
+    /// The bound object was deleted or has not been observed yet.
+    #[error("{0} {1:?} does not exist or has a different UID")]
     Absent(GroupResource, String),
 }
 
-/// What is read of an object. Objects are large, and this happens at every request.
+/// Partial decoding of an object. Objects are large, and every request does this.
 #[derive(Deserialize)]
 struct PartialObject {
     metadata: Metadata,
@@ -47,16 +45,13 @@ struct Metadata {
     deletion_timestamp: Option<Timestamp>,
 }
 
-/// The user that a ServiceAccount is.
+/// Returns the username of a ServiceAccount.
 #[must_use]
 pub fn account_name(namespace: &str, name: &str) -> String {
     format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}")
 }
 
-/// Whether what a token says is true now.
-///
-/// # Errors
-/// Why it is not.
+/// Checks a token's expiry and bound objects.
 pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenError> {
     let (bound, now) = (&claims.bound, now.as_second());
     if now > claims.exp.saturating_add(LEEWAY_SECONDS) {
@@ -84,7 +79,7 @@ pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenE
     }
 }
 
-/// The user of a token that counts.
+/// Returns the user of a validated token.
 #[must_use]
 pub fn user(claims: &Claims) -> User {
     let bound = &claims.bound;

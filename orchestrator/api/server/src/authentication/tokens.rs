@@ -1,16 +1,16 @@
-//! Tokens of ServiceAccounts: JSON Web Tokens (RFC 7519) that the cluster signs and nobody keeps.
+//! Service account tokens: JSON Web Tokens (RFC 7519) that the cluster signs and does not store.
 //!
 //! ```text
-//!  pipeline::token ── claims ──► Keys ── signature ──► a pod, a person, another program
-//!                                  ▲                        │ Authorization: Bearer …
-//!                  /podium/tokens ─┘ ◄── opened ── http ◄───┘
+//!  pipeline::token ── claims ──► Keys ── signature ──► pod, user or other client
+//!                                  ▲                          │ Authorization: Bearer …
+//!                  /podium/tokens ─┘ ◄── verified ── http ◄───┘
 //! ```
 //!
-//! The cluster has keys for nothing else, so whatever one of them has signed is a token of this cluster; who else wants to check it
-//! finds their public halves at `/openid/v1/jwks`. The keys are in the store beside the certificate authority, so all voters have
-//! them and no object of the API shows them. One signs, all count: so a key is replaced while its tokens live ([`crate::key_rotation`]).
+//! The keys sign nothing but this cluster's tokens. External verifiers find the public keys at `/openid/v1/jwks`. The keys are stored next
+//! to the CA, so all voters have them and no API object exposes them. One key signs and all keys verify, which allows rotation while tokens
+//! are in use ([`crate::key_rotation`]).
 //!
-//! A token is good for as long as what it names is there ([`crate::authentication::service_account`]): it need not be taken back.
+//! A token is valid only while its bound objects exist ([`crate::authentication::service_account`]), so it needs no revocation.
 
 mod claims;
 mod keys;
@@ -23,34 +23,34 @@ use podium_store::{Guard, Operation, Revision, Transaction, TransactionId, View}
 pub use claims::{BoundObjects, Claims, ObjectRef};
 pub use keys::{KeyError, Keys, StoredKey};
 
-/// Where the keys are in the store. Outside of `/registry/`: no object of the API is there.
+/// Store key of the signing keys. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/tokens";
-/// Who issues tokens if nobody says otherwise: the name by which pods reach the API.
+/// The default issuer: the in-cluster URL of the API server.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// What the token of every pod asks for, in seconds: an odd number, by which it is known from one that somebody has chosen.
+/// Lifetime requested for the default pod token, in seconds. The unusual value distinguishes it from a user-chosen one.
 pub(crate) const POD_SECONDS: i64 = 3607;
 
-/// The longest life of a token, in seconds. There is an end to it, so that the keys can be replaced.
+/// Maximum token lifetime in seconds. It is bounded so that keys can be rotated.
 pub const SECONDS_MAX: i64 = 365 * 24 * 3600;
 
-/// Whether the cluster gives tokens. It does from its beginning, unless it was made before there were any.
+/// Returns true if the cluster has signing keys. Only clusters that predate token support lack them.
 #[must_use]
 pub fn are_given(state: &View) -> bool {
     state.get(KEY).is_some()
 }
 
-/// Gives a cluster its keys, unless it has some: then it is refused, as there are keys for ever.
+/// Builds the transaction that creates the initial signing keys. The store rejects it if keys exist.
 ///
 /// # Errors
-/// When there is no randomness.
+/// Fails if the random number generator fails.
 pub fn beginning(id: TransactionId) -> Result<Transaction, KeyError> {
     let value = Keys::make()?.into();
     let operations = vec![Operation::Put { key: KEY.into(), value }];
     Ok(Transaction { id, guards: vec![Guard::Absent(KEY.into())], operations })
 }
 
-/// The keys of the present state, read once for each change of them. Clones share what was read.
+/// Cache of the current signing keys, parsed once per change and shared between clones.
 #[derive(Clone, Default)]
 pub(crate) struct KeyRing(Arc<Mutex<CachedKeys>>);
 
@@ -64,7 +64,7 @@ impl fmt::Debug for KeyRing {
 }
 
 impl KeyRing {
-    /// `None` if the cluster has none yet.
+    /// Returns the keys, or `None` if the cluster has none yet.
     pub(crate) fn of(&self, state: &View) -> Option<Arc<Keys>> {
         let record = state.get(KEY)?;
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,7 +80,7 @@ impl KeyRing {
                 Some(keys)
             }
             Err(error) => {
-                tracing::error!(%error, "the cluster's keys for tokens cannot be used");
+                tracing::error!(%error, "cannot load the cluster's token-signing keys");
                 None
             }
         }

@@ -7,45 +7,45 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// The name of a ServiceAccount's user, before `namespace:name`.
+/// Username prefix of ServiceAccounts, followed by `namespace:name`.
 pub const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
-/// All ServiceAccounts; behind it may stand `:` and a namespace.
+/// The group of all ServiceAccounts. Per-namespace groups append `:` and the namespace.
 pub const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
-/// Everybody who has proven who they are.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// Everybody else.
+/// The group of unauthenticated clients.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The name of everybody else.
+/// The username of unauthenticated clients.
 pub const ANONYMOUS: &str = "system:anonymous";
-/// May do everything.
+/// The superuser group.
 pub const MASTERS: &str = "system:masters";
-/// The nodes' certificates have this as organization.
+/// The group of nodes, set as the organization in their certificates.
 pub const NODES: &str = "system:nodes";
-/// Parts of this program that write through the pipeline. No certificate is given this group.
+/// The group of in-process components that write through the pipeline. No certificate can grant it.
 pub const INTERNAL: &str = "podium:internal";
-/// The name of a node's user, before the node's name.
+/// Username prefix of nodes, followed by the node name.
 pub const NODE_PREFIX: &str = "system:node:";
 /// Kubernetes' attribute of a certificate's subject for [`User::uid`].
 pub const UID_ATTRIBUTE: [u64; 8] = [1, 3, 6, 1, 4, 1, 57683, 2];
 
-/// Who asks.
+/// The identity behind a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// The name; for people `admin`, for our own parts `system:…`.
+    /// The username, such as `admin`, or `system:…` for internal components.
     pub name: String,
-    /// In the order of the certificate, then the one that tells whether anything was proven.
+    /// Groups in certificate order, followed by the authenticated or unauthenticated group.
     pub groups: Vec<String>,
-    /// Which of those who ever had the name; `None` if that was not proven. For a node, the fingerprint of the machine's key, see
-    /// [`identity`].
+    /// Distinguishes successive holders of the name. `None` if the credential has no UID. For a node, the fingerprint of the machine's key;
+    /// see [`identity`].
     pub uid: Option<String>,
-    /// What else was proven, by names that whoever has proven it knows: the pod of a token.
+    /// Authenticator-specific attributes, such as a token's bound pod.
     pub extra: BTreeMap<String, Vec<String>>,
-    /// Where a machine is that speaks for itself, on a connection by its own key. Nobody else has this.
+    /// Source address. Set only for a machine on a connection authenticated by its own key.
     pub address: Option<IpAddr>,
 }
 
 impl User {
-    /// Somebody who has proven a name and groups.
+    /// Creates an authenticated user.
     #[must_use]
     pub fn authenticated(
         name: impl Into<String>,
@@ -56,13 +56,13 @@ impl User {
         Self::of(name, groups)
     }
 
-    /// Somebody of this name, in just these groups.
+    /// Creates a user with exactly these groups.
     #[must_use]
     pub fn of(name: impl Into<String>, groups: Vec<String>) -> Self {
         Self { name: name.into(), groups, uid: None, extra: BTreeMap::new(), address: None }
     }
 
-    /// The node of this name, as its certificate would say. `address`: where its machine is, if it speaks for itself.
+    /// Creates a node's user, matching its certificate. `address` is the source address if the machine itself connected.
     #[must_use]
     pub fn node(name: &str, address: Option<IpAddr>) -> Self {
         let user = Self::authenticated(format!("{NODE_PREFIX}{name}"), [NODES.to_owned()]);
@@ -75,37 +75,37 @@ impl User {
         Self::authenticated("admin", [MASTERS.to_owned()])
     }
 
-    /// A part of this program: `controller:deployment` is the user `system:controller:deployment`.
+    /// Creates an internal component's user: `controller:deployment` becomes `system:controller:deployment`.
     #[must_use]
     pub fn system(part: &str) -> Self {
         Self::authenticated(format!("system:{part}"), [INTERNAL.to_owned()])
     }
 
-    /// Somebody who has proven nothing.
+    /// Creates the anonymous user.
     #[must_use]
     pub fn anonymous() -> Self {
         Self::of(ANONYMOUS, vec![UNAUTHENTICATED.to_owned()])
     }
 
-    /// Whether they are in a group.
+    /// Returns true if the user is in the group.
     #[must_use]
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|of| of == group)
     }
 
-    /// The node that this is, and no part of a voter: its name.
+    /// Returns the node name if the user is a node and not an internal component of a voter.
     #[must_use]
     pub fn as_node(&self) -> Option<&str> {
         self.name.strip_prefix(NODE_PREFIX).filter(|_| self.is_in(NODES) && !self.is_in(INTERNAL))
     }
 
-    /// Whether this is the cluster itself: a part of this program, or a node.
+    /// Returns true for internal components and nodes.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.is_in(INTERNAL) || self.as_node().is_some()
     }
 
-    /// Whether they have proven nothing.
+    /// Returns true if the user is unauthenticated.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         self.is_in(UNAUTHENTICATED)
@@ -123,7 +123,7 @@ pub fn identity(public_key: &[u8]) -> String {
     text
 }
 
-/// A user as reviews and requests for certificates name them.
+/// Converts a user to the `UserInfo` used in reviews and CertificateSigningRequests.
 pub(crate) fn user_info(user: &User) -> Value {
     let mut info = json!({"username": user.name, "groups": user.groups});
     if let Some(uid) = &user.uid {

@@ -1,16 +1,19 @@
-//! What a node may ask for: Kubernetes' Node authorizer.
+//! Node authorizer, as in Kubernetes.
 //!
-//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies, PodRosters, Announcements, BGPPeers, the TelemetryExport,
-//! Nodes and Machines; the pods that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
-//! and the status of its pods, removes its pods, asks for their tokens and certificates, and makes Events and counts them up.
+//! A node may:
+//! - Read Services and their CIDRs, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies,
+//!   PodRosters, Announcements, BGPPeers, the TelemetryExport, Nodes and Machines.
+//! - Read its own pods and, by name, the ConfigMaps and Secrets that they reference.
+//! - Update its own Node, Machine and Lease.
+//! - Update the status of its pods, delete them, and request their tokens and certificates.
+//! - Create Events and increment their counts.
 //!
-//! What it may for the claims of its pods is in [`storage`].
+//! [`storage`] covers permissions that derive from its pods' PVCs.
 //!
-//! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be
-//! the one of that name.
+//! Certificates outlive machines and names are reused, so the authenticated machine must still own the node name.
 //!
-//! Here it is decided by who asks for what. Whether the pod is the node's, and which fields of its own objects it may change, is
-//! [`crate::admission::NodeRestriction`]'s to say, which sees the object that the write will meet.
+//! The authorizer sees only request attributes. Pod ownership and writable fields are checked by [`crate::admission::NodeRestriction`],
+//! which sees the object being written.
 
 pub(crate) mod storage;
 
@@ -27,7 +30,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::identity;
 
-/// What a node asks for.
+/// Attributes of a node's request.
 #[derive(Clone, Copy)]
 pub(super) struct NodeRequest<'a> {
     pub(super) resource: &'a Resource,
@@ -35,11 +38,11 @@ pub(super) struct NodeRequest<'a> {
     pub(super) namespace: &'a str,
     /// Empty for collections.
     pub(super) name: &'a str,
-    /// Of a collection: the field selector.
+    /// Field selector of a collection request.
     pub(super) fields: &'a str,
 }
 
-/// Whether the machine with this uid is the one that has the name, if a uid was proven.
+/// Checks that the machine with this UID still owns the node name. Passes if the credential has no UID.
 pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<(), String> {
     let Some(uid) = uid else { return Ok(()) };
     let key = ObjectKey::new(resources::MACHINES, "", node);
@@ -58,7 +61,7 @@ pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<
     Err(format!("another machine has the name '{node}' now"))
 }
 
-/// Whether the node may; the error is a reason for people, or empty.
+/// Authorizes a node's request. The error is a human-readable reason, or empty.
 pub(super) fn may(
     node: &str,
     verb: &str,
@@ -68,7 +71,7 @@ pub(super) fn may(
     let reads = matches!(verb, "get" | "list" | "watch");
     let changes = matches!(verb, "update" | "patch");
     let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
-    // What a machine says on its console, and programs behind a proxy, are for people.
+    // Console logs and the proxy subresource are for users only.
     let is_object = matches!(asked.subresource, "" | "status");
     let resource = asked.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
@@ -78,7 +81,7 @@ pub(super) fn may(
         };
     }
     if *resource == resources::SERVICE_ACCOUNTS {
-        // Whether the token is for a pod of the node is in the request.
+        // The bound pod is in the request body, so admission checks it.
         let token = (asked.subresource, verb) == ("token", "create");
         return only(token || (asked.subresource.is_empty() && reads));
     }
@@ -87,7 +90,7 @@ pub(super) fn may(
     }
     if *resource == resources::LEASES && asked.namespace == namespace::NODE_LEASES {
         return match verb {
-            // Its name is in the object.
+            // The name is in the request body, so admission checks it.
             "create" => Ok(()),
             _ if asked.name == node => only(reads || changes || verb == "delete"),
             _ => Err("can only access node lease with the same name as the requesting node".into()),
@@ -95,7 +98,7 @@ pub(super) fn may(
     }
     if *resource == resources::EVENTS {
         return match verb {
-            // Before it counts one up.
+            // A node reads an Event before incrementing its count.
             "get" => read_event(node, asked, state),
             _ => only(verb == "create" || changes),
         };
@@ -122,7 +125,7 @@ pub(super) fn may(
     }
     if *resource == resources::POD_CERTIFICATE_REQUESTS {
         return match (asked.subresource, verb) {
-            // Whether it is for a pod of the node is in the request.
+            // The pod is in the request body, so admission checks it.
             ("", "create") => Ok(()),
             ("", "get") => read_bound(node, asked, state),
             ("", "list" | "watch") => select_bound(node, asked),
@@ -136,7 +139,7 @@ pub(super) fn may(
     referred.or_else(|why| storage::allows(node, verb, asked, state).then_some(()).ok_or(why))
 }
 
-/// What pods refer to is read one by one, by name, as long as a pod of the node does.
+/// Allows reading a single named object while a pod on the node references it.
 fn read_reference(
     node: &str,
     reads: bool,
@@ -157,7 +160,7 @@ fn unrelated(node: &str) -> String {
     format!("no relationship found between node '{node}' and this object")
 }
 
-/// The one object that is meant, by its path or by a selector, as those who watch one do.
+/// Returns the name of the single requested object, from the path or, as in watches, from the field selector.
 fn single(asked: NodeRequest<'_>) -> Option<String> {
     if !asked.name.is_empty() {
         return Some(asked.name.to_owned());
@@ -167,13 +170,13 @@ fn single(asked: NodeRequest<'_>) -> Option<String> {
     (!asked.namespace.is_empty()).then(|| name.to_owned())
 }
 
-/// A pod that is bound to the node, a request for its certificate, or an Allotment of the node.
+/// Allows reading a pod, PodCertificateRequest or Allotment that is bound to the node.
 fn read_bound(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
     is_own(node, &key, state)
 }
 
-/// A ReplicatedVolume of which the node has a copy; that there is none of the name, the node may know.
+/// Allows reading a ReplicatedVolume that has a replica on the node or does not exist.
 fn read_copied(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", asked.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
@@ -181,20 +184,20 @@ fn read_copied(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), S
     if has_copy_on(&volume, node) { Ok(()) } else { Err(unrelated(node)) }
 }
 
-/// An object whose `spec.nodeName` is the node; that there is none of the name, the node may know.
+/// Allows access to an object whose `spec.nodeName` is the node, or that does not exist.
 fn is_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), String> {
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     if is_on(node, &record.value) { Ok(()) } else { Err(unrelated(node)) }
 }
 
-/// Whether a stored object's `spec.nodeName` is the node. Nothing else of it is parsed: this is asked at each status of each pod.
+/// Returns true if a stored object's `spec.nodeName` is the node. Parses nothing else, because this runs on every pod status update.
 fn is_on(node: &str, stored: &[u8]) -> bool {
     let [spec] = pick(str::from_utf8(stored).unwrap_or_default(), ["spec"]);
     let [name] = pick(spec.unwrap_or_default(), ["nodeName"]);
     name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|it| it == node)
 }
 
-/// One about the node or a pod of it. That a pod is gone hides nothing: what it did on the node was the node's to tell.
+/// Allows reading Events about the node or its pods. This includes deleted pods, whose Events on the node came from the node itself.
 fn read_event(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::EVENTS, asked.namespace, asked.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reads_what_its_pods_refer_to_and_by_name_alone() {
+    fn node_reads_referenced_objects_by_name_only() {
         assert!(ask("get", "ConfigMap", "seen"));
         assert!(!ask("get", "ConfigMap", "other"));
         assert!(ask("get", "Secret", "key"));
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_the_machines_that_has_it_now() {
+    fn node_name_belongs_to_the_current_machine() {
         let store = EphemeralStore::default();
         let put = |name: &str, spec: Value| Operation::Put {
             key: ObjectKey::new(resources::MACHINES, "", name).storage_key().into(),
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_tells_of_its_own_allotments_and_orders_none() {
+    fn node_updates_its_allotments_but_cannot_create_them() {
         assert!(ask("get", "Allotment", "own") && ask("patch", "Allotment", "own/status"));
         assert!(!ask("get", "Allotment", "other") && !ask("patch", "Allotment", "other/status"));
         for (verb, path) in [("patch", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
@@ -365,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_the_record_of_the_volumes_that_it_has_a_copy_of() {
+    fn node_updates_replicated_volumes_that_it_hosts() {
         let ask = |verb, path| ask(verb, "ReplicatedVolume", path);
         assert!(ask("get", "own") && ask("update", "own/status"));
         assert!(!ask("get", "other") && !ask("update", "other/status"));
@@ -375,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reads_its_own_pods() {
+    fn node_reads_its_own_pods() {
         assert!(ask("get", "Pod", "p") && ask("get", "Pod", "p/status"));
         assert!(!ask("get", "Pod", "q"));
         assert!(ask("get", "Pod", "gone"), "the answer is that there is none");
@@ -388,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_counts_up_the_events_of_its_own() {
+    fn node_increments_its_own_events() {
         for kind in ["Event", "events.k8s.io/Event"] {
             assert!(ask("create", kind, "") && ask("patch", kind, "Pod-p"));
             for about in ["Pod-p", "Pod-gone", "Node-n1", "none"] {
@@ -404,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_makes_and_enters_no_pods() {
+    fn node_cannot_create_or_exec_into_pods() {
         for (verb, path) in [
             ("create", ""),
             ("update", "p"),
@@ -426,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_changes_only_what_has_its_name() {
+    fn node_updates_only_objects_with_its_name() {
         for kind in ["Node", "Machine"] {
             for path in ["n1", "n1/status"] {
                 assert!(ask("patch", kind, path) && ask("update", kind, path));

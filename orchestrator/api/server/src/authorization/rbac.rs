@@ -1,14 +1,13 @@
-//! Who may do what, by roles and their bindings (RBAC).
+//! RBAC authorizer.
 //!
 //! ```text
-//!   user, groups ──► bindings of the cluster and of the namespace ──► roles ──► rules: does one allow it?
+//!   user, groups ──► ClusterRoleBindings and RoleBindings ──► roles ──► any matching rule allows
 //! ```
 //!
-//! Decided on the state that is handed in, as everything about objects is. What was read of a record is remembered for as long as the
-//! record is the same ([`memory`]), so a request costs a look at the bindings of two places, and no JSON.
+//! Decisions use the store view that is passed in. Parsed records are cached until they change ([`memory`]), so a request costs two binding
+//! lookups and no JSON parsing.
 //!
-//! Whoever gives a right away must have it (`admission::escalation`). The roles that every cluster has are in [`defaults`]; until a leader has
-//! made them, they count all the same.
+//! `admission::escalation` prevents privilege escalation. The default roles in [`defaults`] apply even before a leader has created them.
 
 pub mod defaults;
 
@@ -34,25 +33,25 @@ use crate::authentication::User;
 use crate::authentication::service_account::account_name;
 use crate::decode_cache::DecodeCache;
 
-/// See the module. It holds nothing but what it remembers.
+/// The RBAC authorizer. Its only state is caches.
 #[derive(Debug, Default)]
 pub struct RbacAuthorizer {
     bindings: DecodeCache<Bindings>,
     rules: DecodeCache<Vec<PolicyRule>>,
 }
 
-/// For whom which roles are, in one place.
+/// Index from subject to roles, for one namespace or the cluster scope.
 #[derive(Debug, Default)]
 struct Bindings(BTreeMap<BindingSubject, BTreeSet<RoleKey>>);
 
-/// Whom a binding names.
+/// The subject of a binding.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BindingSubject {
     User(String),
     Group(String),
 }
 
-/// Where a role is.
+/// A role's name and store key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RoleKey {
     /// `clusterrole`
@@ -61,14 +60,14 @@ struct RoleKey {
     stored: String,
 }
 
-/// What matters of a Role or a ClusterRole.
+/// The fields of a Role or ClusterRole that authorization needs.
 #[derive(Deserialize)]
 struct StoredRole {
     #[serde(default)]
     rules: Option<Vec<PolicyRule>>,
 }
 
-/// What matters of a RoleBinding or a ClusterRoleBinding.
+/// The fields of a RoleBinding or ClusterRoleBinding that authorization needs.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct StoredBinding {
@@ -77,7 +76,7 @@ struct StoredBinding {
     subjects: Option<Vec<Grantee>>,
 }
 
-/// What a cluster knows before a leader has made the first roles: just those.
+/// A view with only the default roles, used until a leader has created them.
 static BEGINNING: LazyLock<View> = LazyLock::new(|| {
     let put = |(key, object): (ObjectKey, Value)| Operation::Put {
         key: key.storage_key().into(),
@@ -86,13 +85,13 @@ static BEGINNING: LazyLock<View> = LazyLock::new(|| {
     let operations = defaults::objects().into_iter().map(put).collect();
     let store = EphemeralStore::default();
     let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
-    // It answers at once.
+    // The in-memory store completes immediately.
     let _ = store.transact(transaction).now_or_never();
     store.local()
 });
 
 impl RbacAuthorizer {
-    /// Whether a role allows it; if not, which roles are missing that were to say so.
+    /// Authorizes a request. A denial lists any bound roles that do not exist.
     pub(crate) fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
         let Attributes { user, verb, subject, fields } = request;
         match subject {
@@ -100,7 +99,7 @@ impl RbacAuthorizer {
                 self.look(user, "", state, |rule| rule::allows_path(rule, verb, path))
             }
             Subject::Object { resource, subresource, namespace, name } => {
-                // Who selects one object by its name asks for no more than that one.
+                // A field selector on the name makes this a request for that single object.
                 let selects = name.is_empty() && matches!(verb, "list" | "watch");
                 let fields = if selects { fields } else { "" };
                 let selector = FieldSelector::parse(resource, fields).ok();
@@ -138,7 +137,7 @@ impl RbacAuthorizer {
         })
     }
 
-    /// Everything that somebody's roles allow in a namespace, and which of the roles are missing.
+    /// Returns all of a user's rules in a namespace, and the bound roles that do not exist.
     #[must_use]
     pub fn rules_of(
         &self,
@@ -157,7 +156,7 @@ impl RbacAuthorizer {
         (all, missing)
     }
 
-    /// The rules of a role that a binding in a namespace (empty: of the cluster) refers to; `None` if there is no such role.
+    /// Returns the rules of the role that a binding references, or `None` if it does not exist. An empty namespace means cluster scope.
     #[must_use]
     pub fn rules_behind(
         &self,
@@ -168,7 +167,7 @@ impl RbacAuthorizer {
         self.rules_at(&RoleKey::new(role, namespace)?.stored, state)
     }
 
-    /// Shows each role that somebody has there, until one will do.
+    /// Visits each of the user's roles in the scope until one matches.
     fn each(
         &self,
         user: &User,
@@ -258,7 +257,7 @@ impl RoleKey {
 }
 
 fn parse<Text: DeserializeOwned>(record: &Record) -> Option<Text> {
-    // What does not have the shape of its kind gives nobody a right.
+    // A malformed object grants nothing.
     serde_json::from_slice(&record.value).ok()
 }
 

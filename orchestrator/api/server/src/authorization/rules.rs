@@ -1,5 +1,5 @@
-//! The rules of the cluster: administrators and our own parts may do everything, a node may do what its own work needs
-//! ([`super::node`]), and everybody what their roles allow ([`super::rbac`]).
+//! The cluster's authorizer chain. Administrators and internal components are always allowed; other requests go through the Node authorizer
+//! ([`super::node`]) and RBAC ([`super::rbac`]).
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_store::View;
@@ -10,7 +10,6 @@ use super::rbac::RbacAuthorizer;
 use super::{Attributes, Authorizer, Decision, PathRule, ResourceRule, Rules, Subject};
 use crate::authentication::{INTERNAL, MASTERS, User};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct ClusterAuthorizer {
     roles: RbacAuthorizer,
@@ -55,7 +54,8 @@ impl Authorizer for ClusterAuthorizer {
         rules.incomplete = !missing.is_empty();
         if user.as_node().is_some() {
             rules.incomplete = true;
-            rules.evaluation_error = "what a node may do depends on its pods".to_owned();
+            rules.evaluation_error =
+                "a node's permissions cannot be listed because they depend on its pods".to_owned();
         }
         rules
     }
@@ -79,16 +79,16 @@ impl ClusterAuthorizer {
     }
 }
 
-/// What a node's work says of a request.
+/// The Node authorizer's result.
 enum Verdict {
     Allowed,
-    /// Its work does not need it; a role may allow it.
+    /// Not allowed as a node, but RBAC may still allow it.
     Refused(String),
-    /// Whoever asks is not the node.
+    /// The client is not the machine that owns the node name.
     Unknown(String),
 }
 
-/// `None` if it is no node that asks for objects.
+/// Returns `None` unless this is a resource request from a node.
 fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
     let node = request.user.as_node()?;
     let Subject::Object { resource, subresource, namespace, name } = request.subject else {
@@ -104,7 +104,7 @@ fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
     })
 }
 
-/// Those whose rights no object says, and none can take away.
+/// Returns true for superusers, whose permissions do not depend on any object.
 pub(crate) fn may_everything(user: &User) -> bool {
     user.is_in(MASTERS) || user.is_in(INTERNAL)
 }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_may_ask_only_whether_the_server_lives() {
+    fn anonymous_clients_may_only_check_server_health() {
         let get = |user: &User, path: &str| allowed(user, "get", Subject::Path(path));
         assert!(get(&User::anonymous(), "/livez"));
         assert!(get(&User::anonymous(), "/version"));

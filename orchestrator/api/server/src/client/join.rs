@@ -1,8 +1,8 @@
-//! How a machine gets into the API: its name, which no other machine has, and its part of the pod addresses.
+//! Node registration: claims a unique machine name and obtains a pod CIDR.
 //!
-//! The name is the Machine object's, with the identity key in it: whoever made it first has the name. The part is given by the
-//! API when the Node is made, and given back when the Node is deleted. A machine that has enrolled before need not ask
-//! anybody, so its pods' network is there before a quorum is.
+//! The first machine to create the Machine object, which holds its identity key, owns the name. The API allocates the pod CIDR when the
+//! Node is created and releases it when the Node is deleted. An already registered machine needs no API call, so its pod network starts
+//! before there is a quorum.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,47 +14,41 @@ use serde_json::{Value, json};
 use super::{ApiError, SharedClient};
 use crate::status::Status;
 
-/// What a machine enrols with.
+/// Registration parameters of a machine.
 #[derive(Clone, Debug)]
 pub struct JoinRequest {
     /// The machine's name.
     pub name: String,
-    /// Its public identity key (SubjectPublicKeyInfo, DER).
+    /// The public identity key (SubjectPublicKeyInfo, DER).
     pub key: Vec<u8>,
-    /// Whether it votes.
+    /// Whether the machine is a voter.
     pub voter: bool,
-    /// Whether the cluster may let it vote: it was there first, or has proven more than that it belongs to the cluster. Counts when the
-    /// machine is new; afterwards it is an administrator's word.
+    /// Initial voter eligibility: the machine is an initial member or proved more than cluster membership. After registration,
+    /// administrators control it.
     pub may_vote: bool,
-    /// Whether a cloud's controller-manager completes its Node.
+    /// Whether a cloud-controller-manager initializes the Node.
     pub in_cloud: bool,
 }
 
-/// Why a machine is not enrolled yet.
+/// A registration error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnrolmentError {
-    /// Two machines are called alike.
-    #[error("the name {name} belongs to another machine of this cluster; give one of them another")]
-    Taken {
-        /// What they are called.
-        name: String,
-    },
-    /// An administrator has said that it was stolen or taken over.
+    /// Another machine has the same name.
+    #[error("the name {name} belongs to another machine of this cluster; rename one of them")]
+    Taken { name: String },
+    /// An administrator marked the machine as stolen or compromised.
     #[error("the machine {name} was expelled from this cluster")]
-    Expelled {
-        /// What it is called.
-        name: String,
-    },
-    /// The API has given none.
+    Expelled { name: String },
+    /// The API allocated no pod CIDR.
     #[error("the Node {0} has no pod addresses")]
     NoAddresses(String),
-    /// The API's.
+    /// An API error.
     #[error(transparent)]
     Refused(#[from] ApiError),
 }
 
 impl JoinRequest {
-    /// What a new Node begins with. One in a cloud gets no pods until the cloud has said which of its machines it is.
+    /// Returns the initial Node spec. A cloud Node is tainted until the cloud provider identifies its instance.
     #[must_use]
     pub fn node_spec(name: &str, in_cloud: bool) -> Value {
         let key = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -64,7 +58,7 @@ impl JoinRequest {
         }
     }
 
-    /// The machine's pod addresses, if its own replica says that it has them.
+    /// Returns the machine's pod CIDR if the local replica shows that it is registered.
     #[must_use]
     pub fn settled(&self, view: &View) -> Option<String> {
         let read = |key: &ObjectKey| -> Option<Value> {
@@ -75,10 +69,7 @@ impl JoinRequest {
         range(&read(&self.object(resources::NODES))?)
     }
 
-    /// Asks once for the machine's name and pod addresses. No token is asked for: this is for who is of the store already.
-    ///
-    /// # Errors
-    /// It is not enrolled, or not yet.
+    /// Makes one attempt to claim the name and obtain a pod CIDR. Needs no join token, because the machine is already a store member.
     pub async fn attempt(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
         let key = self.object(resources::MACHINES);
         let machine = match client.get(&key).await? {
@@ -103,10 +94,7 @@ impl JoinRequest {
         self.complete(client).await
     }
 
-    /// Asks once for the pod addresses of a machine that was admitted, and so has its Machine.
-    ///
-    /// # Errors
-    /// It is not enrolled, or not yet.
+    /// Makes one attempt to obtain the pod CIDR of an admitted machine, whose Machine already exists.
     pub async fn complete(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
         let key = self.object(resources::MACHINES);
         let gone = || ApiError::from(Status::not_found(&key.resource, &key.name));
@@ -139,7 +127,7 @@ impl JoinRequest {
         Ok(range)
     }
 
-    /// Makes a Machine without a key this one's. That a stranger has asked to be let in under the name counts for nothing.
+    /// Claims a Machine that has no key, overriding any unauthenticated join request for the name.
     fn take(&self, machine: &mut Value) {
         set_spec(machine, "identityKey", self.identity().into());
         let newcomer = machine.pointer("/spec/newcomer");
@@ -151,7 +139,7 @@ impl JoinRequest {
         }
     }
 
-    /// Makes an object, and gives it back as it is then, whoever made it.
+    /// Creates an object if it is missing and returns the stored one.
     async fn create(
         &self,
         client: &SharedClient,
@@ -206,7 +194,7 @@ fn update(key: &ObjectKey, object: Value) -> Step {
     Step::Update { key: key.clone(), subresource: None, object }
 }
 
-/// Kubernetes' names.
+/// Returns the CPU architecture as Kubernetes names it.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -220,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_that_has_asked_under_its_name_does_not_cost_a_machine_its_vote() {
+    fn unauthenticated_join_request_does_not_remove_voter_eligibility() {
         let enrolment = JoinRequest {
             name: "n4".into(),
             key: vec![9],

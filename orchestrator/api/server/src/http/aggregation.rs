@@ -1,17 +1,16 @@
-//! API servers of others, which APIServices make a part of this one.
+//! API aggregation layer (kube-aggregator). Proxies API groups to the extension API servers that APIServices register.
 //!
 //! ```text
-//!  /apis/GROUP/VERSION/… ── may they? ── is it available? ── who asks, in headers ── TLS as the front proxy ──► a pod of the Service
+//!  /apis/GROUP/VERSION/… ── authorize ── available? ── identity headers ── front-proxy TLS ──► a pod of the Service
 //!
-//!  every voter:  attend ── asks each server what it has ──► its catalogue ──► discovery, which never waits for a server
-//!  the leader:   attend ──► the condition Available          fixtures ──► what such servers read; the local APIServices
+//!  every voter:  polls each server ──► discovery cache ──► discovery, which never waits for a server
+//!  the leader:   writes the Available condition, the authentication ConfigMap and the local APIServices
 //! ```
 //!
-//! A registered server goes before a custom resource of its group and version, and never before a built-in one; but for
-//! `metrics.k8s.io`, which it serves while it is available. Where none is registered nothing here wakes up, and a request costs a
-//! look at its path.
+//! An aggregated server takes precedence over a CRD of the same group and version, but not over a built-in API. The exception is
+//! `metrics.k8s.io`, which it serves while available. Without registered servers, no task wakes up and a request costs one path check.
 //!
-//! The headers and the ConfigMap are Kubernetes' ("Configure the Aggregation Layer").
+//! The headers and the ConfigMap follow Kubernetes ("Configure the Aggregation Layer").
 
 mod ambiguity;
 mod availability;
@@ -43,41 +42,37 @@ use registration::Registration;
 
 /// The name in the certificate of the front proxy.
 pub const FRONT_PROXY: &str = "front-proxy-client";
-/// Where its authority is in the store.
+/// Store key of the front-proxy CA.
 pub const FRONT_PROXY_AUTHORITY: &str = "/podium/front-proxy";
 
-/// After a write that has failed: the store mends no faster.
+/// Delay after a failed write. The store does not recover any faster.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// By what other servers know that a request comes from this one, and so believe whom it names.
+/// Front-proxy credentials, which make aggregated servers trust this server's identity headers.
 pub trait FrontProxy: Send + Sync {
-    /// Who vouches for that, in PEM. It vouches for nobody else: whoever it does can be anybody to those servers.
+    /// Returns the front-proxy CA in PEM. It must sign nothing else, since its certificates can impersonate any user to aggregated servers.
     fn authority_pem(&self) -> String;
 
-    /// Who vouches for clients of the cluster, in PEM.
+    /// Returns the cluster's client CA in PEM.
     fn clients_pem(&self) -> String;
 
-    /// A certificate for [`FRONT_PROXY`] that is valid now.
-    ///
-    /// # Errors
-    /// A sentence, if none can be made.
+    /// Returns a currently valid certificate for [`FRONT_PROXY`], or an error message.
     fn certificate(&self) -> Result<Arc<CertifiedKey>, String>;
 }
 
-/// See the module.
 pub struct Aggregator {
     pipeline: Pipeline,
     front: OnceLock<Arc<dyn FrontProxy>>,
     registrations: DecodeCache<Option<Arc<Registration>>>,
-    /// What each server has said that it has, by the name of its APIService.
+    /// Cached discovery data, by APIService name.
     catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
-    /// Of autoscalers, by namespace: one tenant's metrics that hang do not take all turns at a server.
+    /// Per-namespace limit on autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
     inquiries: KeyedSemaphore<8>,
 }
 
 impl Aggregator {
-    /// One that reaches nobody before it [runs](Self::run).
+    /// Creates an aggregator, which contacts no server until it [runs](Self::run).
     #[must_use]
     pub fn new(pipeline: Pipeline) -> Arc<Self> {
         Arc::new(Self {
@@ -90,13 +85,13 @@ impl Aggregator {
         })
     }
 
-    /// Attends to all servers that are registered; never returns.
+    /// Monitors all registered servers. Never returns.
     pub async fn run(self: Arc<Self>, front: Arc<dyn FrontProxy>) {
         let front = self.front.get_or_init(|| front);
         tokio::join!(self.attend_all(), self.keep_fixtures(&**front));
     }
 
-    /// The server that a path is for, if that is another: of its resources, or of their OpenAPI document.
+    /// Returns the aggregated server, if any, for a resource path or OpenAPI path.
     pub(super) fn server_of(&self, path: &str) -> Option<Arc<Registration>> {
         let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
         let mut parts = path.strip_prefix("/apis/")?.split('/');
@@ -109,11 +104,11 @@ impl Aggregator {
         }
         let view = self.pipeline.store().local();
         let record = view.get(&api_service::key(group, version).storage_key())?;
-        // A version may have a dot in it, and then the name is another's.
+        // A version that contains a dot could form the name of a different APIService.
         self.read(record).filter(|it| it.is_in_force() && it.group == group)
     }
 
-    /// All that name a Service, in the order of their names.
+    /// Returns all Service-backed APIServices, sorted by name.
     fn registered(&self, view: &View) -> Vec<Arc<Registration>> {
         view.range(&prefix()).filter_map(|record| self.read(record)).collect()
     }
@@ -133,13 +128,13 @@ impl Aggregator {
 }
 
 impl Registration {
-    /// Whether requests are its own. What Podium can answer itself it does, until the other can.
+    /// Returns true if requests go to this server. Podium's built-in implementation serves until the server is available.
     fn is_in_force(&self) -> bool {
         self.is_available || self.group != REPLACEABLE
     }
 }
 
-/// Where APIServices are in the store.
+/// Returns the store key prefix of APIServices.
 fn prefix() -> String {
     ObjectKey::prefix(&api_service::RESOURCE, None)
 }

@@ -1,4 +1,4 @@
-//! Requests as the audit log sees them: from outside of all that answers them, so those that are refused early are there too.
+//! Audit middleware. Wraps the entire handler chain, so requests that are rejected early are audited too.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ use super::content::body;
 use super::response::{Body, Reply};
 use crate::request_info::RequestInfo;
 
-/// Begins to follow a request, if it is to be written down. There is no user where what it shows proves nothing.
+/// Starts auditing a request if the policy selects it. There is no user if authentication failed.
 pub(super) fn begin<Content>(
     server: &Server,
     request: &Request<Content>,
@@ -32,7 +32,7 @@ pub(super) fn begin<Content>(
     let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
     let origin = Origin {
         user,
-        // Not what headers say of it: anybody can write those.
+        // Use the peer address. Forwarding headers can be forged.
         address: request.extensions().get::<IpAddr>().copied(),
         uri: request.uri().path_and_query().map_or("", PathAndQuery::as_str),
         agent: agent.unwrap_or_default(),
@@ -40,7 +40,7 @@ pub(super) fn begin<Content>(
     server.auditor.witness(&origin, asked)
 }
 
-/// Has the witness stay with the answer for as long as that matters.
+/// Attaches the audit context to the response for as long as it is needed.
 pub(super) fn end(
     mut witness: Box<AuditContext>,
     mut reply: Reply,
@@ -57,14 +57,14 @@ pub(super) fn end(
         return reply;
     }
     if reply.headers().contains_key(CONTENT_ENCODING) {
-        // Only large ones are packed.
+        // Only large responses are compressed.
         witness.miss_answer();
     }
     let is_yaml = reply.headers().get(CONTENT_TYPE).is_some_and(|it| it == "application/yaml");
     reply.map(|body| AuditedBody { body, is_yaml, witness }.boxed_unsync())
 }
 
-/// The body of an answer, with who sees it go by.
+/// A response body that reports its chunks to the audit context.
 struct AuditedBody {
     body: Body,
     is_yaml: bool,

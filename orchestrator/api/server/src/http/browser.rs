@@ -1,17 +1,17 @@
-//! What stands before the API for the sake of browsers: the page's files, passes, and what keeps other sites out.
+//! Browser middleware: dashboard assets, dashboard sessions and CSRF protection.
 //!
 //! ```text
-//!  a request ──┬─► a file of the page ──► to anybody
-//!              ├─► of another site, on a certificate ──► 403
-//!              ├─► for a pass ──► `passes`
-//!              └─► by a pass: only what it is good for ──► Server::handle ──► to a browser: in a sandbox
+//!  request ──┬─► dashboard asset ──► served to any client
+//!            ├─► cross-site with a client certificate ──► 403
+//!            ├─► session token request ──► issued
+//!            └─► with a session token: allowed reads only ──► Server::handle ──► sandboxed for browsers
 //! ```
 //!
-//! A browser that has a client's certificate shows it whoever has made it ask. And pods' pages come from the same origin as ours
-//! (`…/proxy/`). So no other site is served on a certificate, and nothing but our files runs in this origin.
+//! A browser sends its client certificate regardless of which site triggered the request, and proxied pod content (`…/proxy/`) shares the
+//! dashboard's origin. So cross-site requests cannot use certificates, and only dashboard assets may run in this origin.
 //!
-//! Behind `kubectl proxy` a browser has neither this origin nor a certificate, and pods' pages need their scripts: what a proxy has passed
-//! on is left alone. No other site can make a request look so, as it would have to ask first (CORS), and is told no.
+//! Proxied requests are exempt: behind `kubectl proxy` the browser has neither this origin nor a certificate, and pod content needs its
+//! scripts. Another site cannot forge such a request, because its CORS preflight is rejected.
 
 mod sessions;
 
@@ -29,20 +29,20 @@ use super::response::{self, Reply};
 use super::{Server, request_body};
 use crate::request_info::RequestInfo;
 
-/// Browsers say in it who has made them ask, and no script can (Fetch Metadata).
+/// Fetch Metadata header that identifies the initiating site. Scripts cannot set it.
 const SITE: &str = "sec-fetch-site";
 
-/// Who asks.
+/// The client of a request.
 #[derive(Clone, Copy)]
 pub(super) struct Requester<'a> {
     pub(super) user: &'a User,
-    /// By the connection's certificate, and not by something that the request shows.
+    /// Whether the user was authenticated by the connection's certificate and not by a token.
     pub(super) is_certified: bool,
     pub(super) memory: &'a MemoryPermit,
 }
 
 impl Server {
-    /// Answers one request, of a browser or of anybody else.
+    /// Handles one request from any client, applying the browser protections.
     pub(super) async fn meet(
         &self,
         request: Request<Incoming>,
@@ -58,7 +58,7 @@ impl Server {
         let is_fenced = is_browser(&request) && (user.is_anonymous() || !is_passed_on(&request));
         let mut reply = self.handle(request, asked, user, memory).await;
         if is_fenced {
-            // Beside a policy of the pod's own: all of them hold.
+            // Append to the pod's own policy. Browsers enforce all of them.
             let headers = reply.headers_mut();
             headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -69,17 +69,21 @@ impl Server {
         }
     }
 
-    /// `None` if it is the API's to answer.
+    /// Returns `None` if the request should go on to the API.
     fn answer_at_once(&self, request: &Request<Incoming>, asker: Requester<'_>) -> Option<Reply> {
         if let Some(file) = dashboard::answer(request) {
             return Some(file);
         }
         let refusal = if asker.is_certified && is_foreign(request) {
-            Status::not_allowed("another site has made this browser ask; type the address yourself")
+            Status::not_allowed(
+                "cross-site request rejected: another site initiated it; enter the address in the browser directly",
+            )
         } else if request.uri().path() == sessions::PATH {
             return Some(self.give_pass(request, asker).unwrap_or_else(|it| response::status(&it)));
         } else if dashboard_session::end(asker.user).is_some() && !self.is_for_a_pass(request) {
-            Status::not_allowed("a pass is only good for reading what the page shows")
+            Status::not_allowed(
+                "a dashboard session can only read the resources that the dashboard shows",
+            )
         } else {
             return None;
         };
@@ -100,16 +104,16 @@ fn is_passed_on<Body>(request: &Request<Body>) -> bool {
     request.headers().contains_key("x-forwarded-for")
 }
 
-/// Whether another site has made a browser ask. Libraries for WebSockets name an origin too, and any.
+/// Returns true for a cross-site browser request. WebSocket libraries also send an origin, which may be arbitrary.
 fn is_foreign<Body>(request: &Request<Body>) -> bool {
     if !is_browser(request) || is_passed_on(request) {
         return false;
     }
     if let Some(site) = header(request, SITE) {
-        // Another port of this machine is the `same-site`, and may be a pod's.
+        // `same-site` includes other ports of this machine, which may belong to a pod.
         return !matches!(site, "same-origin" | "none");
     }
-    // Not all browsers say it of a WebSocket.
+    // Some browsers omit Fetch Metadata on WebSockets.
     let own = request.uri().authority().map(Authority::as_str);
     let own = own.or_else(|| header(request, HOST.as_str())).unwrap_or_default();
     header(request, ORIGIN.as_str()).is_some_and(|it| it.strip_prefix("https://") != Some(own))

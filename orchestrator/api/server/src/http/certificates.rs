@@ -1,6 +1,7 @@
-//! Requests for a person's certificate: a PKCS#10 request comes, and the certificate goes, in PEM.
+//! Endpoint that issues a Person's client certificate: takes a PKCS#10 request and returns PEM.
 //!
-//! It names the Person as it is now. Whoever may ask for one can be that user, so it is an administrator's right, as making the Person is.
+//! The certificate identifies the current Person object. The caller can then act as that user, so this is an administrator's permission,
+//! like creating the Person.
 
 use http::Method;
 use hyper::body::Incoming;
@@ -27,7 +28,7 @@ impl Server {
         if object::deletion_timestamp(&person).is_some() {
             return Err(Status::not_found(&path.resource.names, &path.name));
         }
-        let nobody = || Status::service_unavailable("this server gives no certificates");
+        let nobody = || Status::service_unavailable("this server does not issue certificates");
         let certifier = self.certifier.get().ok_or_else(nobody)?;
         let certificate = certifier.certify_person(&path.name, object::uid(&person), &request)?;
         Ok(response::text(201, certificate))

@@ -1,4 +1,4 @@
-//! Who is on the other end, and how much of the server they may take: all that lasts longer than a request.
+//! Connection handling: client identity, resource limits and other state that outlives a request.
 
 mod activity;
 pub(super) mod clients;

@@ -1,4 +1,4 @@
-//! The forms in which objects come and go: JSON, YAML and protobuf, whole or as rows, plain or packed.
+//! Media types and content negotiation: JSON, YAML and protobuf, Table output, and gzip.
 
 pub(super) mod body;
 pub(super) mod compress;

@@ -1,4 +1,4 @@
-//! `troubles.podium.dev`: what `podium why` and the page read. They are read as stored objects are, but cannot be watched.
+//! Handler for `troubles.podium.dev`, the diagnoses shown by `podium why` and the dashboard. Supports get and list, but not watch.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::route::ResourcePath;
 use super::{RequestContext, Server};
 use crate::status::Status;
 
-/// Looks that are taken at once; others wait in line.
+/// Limits concurrent diagnosis runs.
 static LOOKS: Semaphore = Semaphore::const_new(2);
 
-/// Takes a look off the async workers. It keeps its place to its end, also if who asked has gone.
+/// Runs a diagnosis on a blocking thread. It holds its permit until done, even if the client disconnects.
 async fn aside<T: Send + 'static>(
     look: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

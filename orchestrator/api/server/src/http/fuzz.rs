@@ -1,4 +1,4 @@
-//! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of clients, and of pods. None may panic, or take long.
+//! Fuzz targets (`qemu-tests/fuzz`) for parsers of client and pod input. None may panic or run for long.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ const PATCHES: [&str; 3] = [
     "application/strategic-merge-patch+json",
 ];
 
-/// One of the built-in kinds, and headers with one of these types, as two bytes say.
+/// Selects a built-in kind and a content type from two input bytes.
 fn chosen(kind: u8, form: u8, forms: [&'static str; 3]) -> Option<(Kind, HeaderMap)> {
     let resources = Resources::built_in();
     let kinds: Vec<_> = resources.all().map(|resource| &resource.kind).collect();
@@ -34,16 +34,16 @@ fn chosen(kind: u8, form: u8, forms: [&'static str; 3]) -> Option<(Kind, HeaderM
     Some((kind, HeaderMap::from_iter([(header::CONTENT_TYPE, form)])))
 }
 
-/// The body of a POST: a byte for the kind, one for the form, the object.
+/// Fuzzes a POST body. Input: kind byte, content type byte, object.
 pub fn object(bytes: &[u8]) {
     let [kind, form, object @ ..] = bytes else { return };
     let Some((kind, headers)) = chosen(*kind, *form, OBJECTS) else { return };
-    // Whether it is refused, and how, is for other tests.
+    // Other tests check the result.
     let _ = body::input(&headers, &kind, Bytes::copy_from_slice(object))
         .and_then(|input| decode(&kind, input, FieldValidation::Strict));
 }
 
-/// The body of a PATCH: a byte for the kind, one for the form, the object that is there, a zero, the patch.
+/// Fuzzes a PATCH. Input: kind byte, content type byte, existing object, NUL, patch.
 pub fn patch(bytes: &[u8]) {
     let [kind, form, rest @ ..] = bytes else { return };
     let Some((kind, headers)) = chosen(*kind, *form, PATCHES) else { return };
@@ -56,7 +56,7 @@ pub fn patch(bytes: &[u8]) {
     }
 }
 
-/// A CustomResourceDefinition, a zero, and an object of each of its versions: from the body to a row of a table.
+/// Fuzzes custom resources from decoding to Table rows, in each version. Input: CRD, NUL, object.
 pub fn definition(bytes: &[u8]) {
     let taken = |resource: &Resource, bytes: &[u8]| {
         let input = Input::Json(Bytes::copy_from_slice(bytes));
@@ -75,7 +75,7 @@ pub fn definition(bytes: &[u8]) {
     }
 }
 
-/// What stands behind a method: path and query, and the selectors in it.
+/// Fuzzes the request path, query and selectors.
 pub fn address(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
@@ -88,13 +88,13 @@ pub fn address(bytes: &[u8]) {
     }
 }
 
-/// A connection of an older kubectl, in two pieces.
+/// Fuzzes a SPDY connection, split into two chunks.
 pub fn spdy(bytes: &[u8]) {
     let (first, second) = bytes.split_at(bytes.len() / 2);
     spdy::read_all(&[first, second]);
 }
 
-/// A page that a pod sends through the proxy, in two pieces.
+/// Fuzzes HTML rewriting in the pod proxy, split into two chunks.
 pub fn page(bytes: &[u8]) {
     let (first, second) = bytes.split_at(bytes.len() / 2);
     proxy::html_rewrite::pass(&[first, second]);

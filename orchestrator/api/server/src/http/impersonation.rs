@@ -1,8 +1,7 @@
-//! Being taken for somebody else: for programs that speak for their users, and for administrators who want to see what others may
-//! (`kubectl --as`).
+//! User impersonation (`kubectl --as`), for proxies that act for their users and for administrators who test permissions.
 //!
-//! Whoever asks for it has to have the verb `impersonate` on each of the parts: `users` (or `serviceaccounts`), `groups`, and in the
-//! group `authentication.k8s.io` `uids` and `userextras/<key>`.
+//! The caller needs the `impersonate` verb on each attribute: `users` (or `serviceaccounts`), `groups`, and `uids` and `userextras/<key>`
+//! in `authentication.k8s.io`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,7 +24,7 @@ const UID: &str = "impersonate-uid";
 const EXTRA: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// The user that a request is of: whoever sends it, or whom that one wants to be taken for.
+/// Returns the effective user: the sender or the impersonated user.
 pub(super) async fn user_of<'a>(
     pipeline: &Pipeline,
     headers: &HeaderMap,
@@ -57,10 +56,10 @@ pub(super) async fn user_of<'a>(
     Ok(Cow::Owned(user))
 }
 
-/// Whom the headers name; `None` if they name nobody.
+/// Parses the impersonation headers. Returns `None` if there are none.
 fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
     let all = |name: &str| -> Vec<String> {
-        // None is passed over: the request would be made with the rights of who sends it.
+        // Never skip a malformed value, or the request would run with the sender's permissions.
         let values = headers.get_all(name).iter();
         values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
     };
@@ -80,14 +79,14 @@ fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
     }
 }
 
-/// Namespace and name of the ServiceAccount that has this user.
+/// Extracts the namespace and name from a ServiceAccount's username.
 fn service_account(user: &str) -> Option<(&str, &str)> {
     user.strip_prefix(SERVICE_ACCOUNT_PREFIX)?.split_once(':')
 }
 
-/// Adds the groups that follow from the others.
+/// Adds the user's implied groups.
 fn completed(mut user: User) -> User {
-    // Only this program's own parts are in that group.
+    // The internal group is reserved for in-process components.
     user.groups.retain(|group| group != INTERNAL);
     if let Some((namespace, _)) = service_account(&user.name).filter(|_| user.groups.is_empty()) {
         let own = format!("{SERVICE_ACCOUNTS}:{namespace}");
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_name_a_user_with_all_that_belongs_to_it() {
+    fn headers_parse_into_a_complete_user() {
         let user = parse(&[
             ("impersonate-user", "bob"),
             ("impersonate-group", "a"),
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_follow_from_who_somebody_is() {
+    fn implied_groups_are_added() {
         let groups = |name: &str, groups: &[&str]| {
             let groups = groups.iter().map(|group| (*group).to_owned()).collect();
             completed(User::of(name, groups)).groups.join(" ")

@@ -1,4 +1,4 @@
-//! What is served and is no object. [`super::route`] says which path is which.
+//! Non-resource endpoints. [`super::route`] maps paths to them.
 
 pub(super) mod backups;
 pub(super) mod dashboard;

@@ -1,14 +1,15 @@
-//! Requests take turns: each has seats of its priority level while it is worked on. Who is next, [`crate::priority_and_fairness`] decides.
+//! API Priority and Fairness (flow control) middleware. A request holds seats of its priority level while it executes;
+//! [`crate::priority_and_fairness`] schedules them.
 //!
 //! ```text
-//!   a request ── seats ──► the head of its answer ── seats ──► a piece ── the client takes it ── seats ──► a piece …
+//!   request ── seats ──► response headers ── seats ──► chunk ── client reads it ── seats ──► chunk …
 //! ```
 //!
-//! Seats stand for the threads of this server, so nobody keeps them for what is not work. A list takes them for each piece of its answer,
-//! and none while the client reads; a watch until it has told what there is. Who waits for a webhook, a body or the store loses them when
-//! others need them, and stands in line again to go on. What waits is bounded by the memory of its client (`clients`).
+//! Seats represent server threads and are held only for work. A list holds them while producing each chunk, and a watch until its initial
+//! events are sent. A request that waits for a webhook, its body or the store yields its seats on demand and queues again. Client memory
+//! limits (`clients`) bound the queued requests.
 //!
-//! Strangers have a thread of their own (`aside`) and need no seats; nor does what is only passed on: logs, commands, proxies.
+//! Unauthenticated clients have their own thread (`aside`) and need no seats. Neither do logs, exec and proxy streams.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -51,17 +52,16 @@ use metrics::Counts;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
 
-/// See the module.
 pub(super) struct FlowController {
     policy: DecodeCache<Policy>,
-    /// Where schemas and levels are stored.
+    /// Store key prefixes of FlowSchemas and priority levels.
     prefixes: [String; 2],
-    /// Nobody can choose a name whose queues are those of another.
+    /// Randomized flow hashing, so that a client cannot choose a name that collides with another's queues.
     flows: RandomState,
     desk: Arc<SeatAllocator>,
 }
 
-/// Where seats are given out.
+/// Shared seat allocator.
 struct SeatAllocator {
     seating: SeatLimits,
     origin: Instant,
@@ -71,23 +71,23 @@ struct SeatAllocator {
 
 struct AllocatorState {
     hall: Dispatcher,
-    /// What the hall follows.
+    /// The policy that the dispatcher is configured with.
     policy: Option<Arc<Policy>>,
     last_ticket: u64,
-    /// Of those who wait; dropped to call them.
+    /// Wakers of queued requests. Dropping one wakes its request.
     bells: BTreeMap<RequestId, oneshot::Sender<()>>,
 }
 
-/// What a request was found to be.
+/// A request's flow control classification.
 #[derive(Default)]
 pub(super) struct Classification {
-    /// The uids of its schema and its level.
+    /// The UIDs of the FlowSchema and the priority level.
     uids: [Option<HeaderValue>; 2],
-    /// `None` if it needs none.
+    /// `None` if the request is exempt.
     seat: Option<Seat>,
 }
 
-/// A request's claim. Whatever it has of it, it gives back when dropped.
+/// A request's seats or queue entry, released on drop.
 struct Seat {
     desk: Arc<SeatAllocator>,
     claim: SeatRequest,
@@ -126,7 +126,7 @@ impl FlowController {
         self.desk.counts.write(page, &self.desk.with(|books, _| books.hall.levels()));
     }
 
-    /// Finds the schema of a request, and what it claims there.
+    /// Classifies a request and estimates its seats.
     pub(super) fn of(
         &self,
         context: &RequestContext<'_>,
@@ -161,7 +161,7 @@ impl FlowController {
 }
 
 impl SeatAllocator {
-    /// Does something in the books, and calls those whose turn has come by that.
+    /// Runs a closure under the lock, then wakes newly seated requests.
     fn with<Done>(&self, deed: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
         let mut books = self.books.lock().unwrap_or_else(PoisonError::into_inner);
         let done = deed(&mut books, self.origin.elapsed());
@@ -184,8 +184,8 @@ impl Classification {
                 counts.began(level, came.elapsed());
                 return Ok(());
             }
-            Ok(false) => ("queue-full", "has no room for it"),
-            Err(_) => ("time-out", "has kept it waiting for too long"),
+            Ok(false) => ("queue-full", "has no capacity for the request"),
+            Err(_) => ("time-out", "queued the request for too long"),
         };
         seat.leave();
         counts.refused(level, reason);
@@ -195,7 +195,7 @@ impl Classification {
         Err(Status::too_often(message, Duration::ZERO))
     }
 
-    /// Does the request's work, each step of it with seats.
+    /// Runs the request's future, holding seats for each poll.
     pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
         let Some(seat) = &self.seat else { return work.await };
         loop {
@@ -203,7 +203,7 @@ impl Classification {
             if let Poll::Ready(done) = step.await {
                 return done;
             }
-            // Until the work wakes this task.
+            // Suspend until the inner future wakes this task.
             futures::pending!();
             if !seat.desk.with(|books, _| books.hall.is_seated(seat.claim.ticket)) {
                 seat.take(false).await;
@@ -211,7 +211,7 @@ impl Classification {
         }
     }
 
-    /// Says in an answer what its request was taken for, and has what is left to make of it made in turns.
+    /// Adds the flow control headers and applies flow control to the remaining body.
     pub(super) fn end(self, mut reply: Reply) -> Reply {
         for (name, uid) in [SCHEMA_HEADER, LEVEL_HEADER].into_iter().zip(self.uids) {
             if let Some(uid) = uid {
@@ -233,7 +233,7 @@ impl Classification {
 }
 
 impl Seat {
-    /// Waits for the seats; `false` if a new request may not.
+    /// Waits for seats. Returns false if a new request is rejected.
     async fn take(&self, is_new: bool) -> bool {
         let (entry, bell) = self.desk.with(|books, now| {
             let entry = books.hall.enter(&self.claim, is_new, now);
@@ -250,8 +250,8 @@ impl Seat {
             }
         }
         if entry != DispatchResult::Refused && self.claim.width > 1 {
-            // Work that begins at once is over before anybody else finds the seats taken: the line would be the runtime's, which knows no
-            // fairness. This also lets the thread look at its sockets.
+            // Without a yield, work finishes before other requests see the seats taken, so they queue unfairly in the runtime instead.
+            // Yielding also lets the thread poll its sockets.
             yield_now().await;
         }
         entry != DispatchResult::Refused
@@ -278,13 +278,13 @@ impl Drop for Seat {
     }
 }
 
-/// What a body gives; `None` at its end.
+/// A body frame, or `None` at the end.
 type BodyFrame = Option<io::Result<Frame<Bytes>>>;
 
-/// An answer of which some is still to be made.
+/// A response body that is still being produced.
 struct SeatedBody {
     body: Body,
-    /// `None` once all is made that there was.
+    /// `None` once the initial content has been produced.
     seat: Option<Seat>,
     made: VecDeque<BodyFrame>,
 }
@@ -303,7 +303,7 @@ impl SeatedBody {
         }
     }
 
-    /// Makes as much as may wait for the client; gives whether there may be more at once.
+    /// Produces frames up to the unsent data limit. Returns true if more may be ready.
     fn make(&mut self, task: &mut task::Context<'_>) -> bool {
         let mut bytes = 0;
         while bytes < UNSENT_BYTES {

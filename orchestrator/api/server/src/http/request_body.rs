@@ -1,4 +1,4 @@
-//! Taking in the body of a request: only of somebody who may make it, in bounded time, and out of their memory.
+//! Request body reader. Authorizes first, applies a timeout, and charges the client's memory budget.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use super::content::body;
 use super::{RequestContext, Server};
 
 impl Server {
-    /// The whole body of a request, if its user may make it.
+    /// Reads the entire body of an authorized request.
     ///
-    /// The verbs of the pipeline ask the authorizer again; this is so that nobody sends megabytes to be told no.
+    /// The pipeline authorizes again. This early check avoids receiving megabytes for a request that will be denied.
     pub(super) async fn receive(
         &self,
         context: &RequestContext<'_>,
@@ -50,9 +50,9 @@ impl Server {
         received
     }
 
-    /// A patch of a few bytes has the whole object read, and kept while it waits for a webhook.
+    /// Estimates memory beyond the body. Even a tiny patch decodes the entire object and holds it during webhook calls.
     fn weight_beside(&self, target: &Target<'_>, body: &[u8]) -> usize {
-        /// Of a smaller object, what every request has is enough.
+        /// The base request reservation covers smaller objects.
         const LARGE_BYTES: usize = 16 * 1024;
         if target.name.is_empty() {
             return 0;
@@ -80,7 +80,7 @@ async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, S
         if whole.len() + data.len() > BODY_BYTES {
             return Err(Status::too_large(BODY_BYTES));
         }
-        // As it comes, not as it is announced: a promise costs nothing.
+        // Charge for received bytes, not the declared length, which is free to claim.
         if !memory.grow(data.len() * BODY_WEIGHT) {
             return Err(Status::busy());
         }
@@ -93,7 +93,7 @@ async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, S
     if memory.grow(structure) { Ok(whole.freeze()) } else { Err(Status::busy()) }
 }
 
-/// Reads what a client still sends, for so long, and keeps nothing of it.
+/// Drains and discards the rest of a body, with a timeout.
 pub(super) async fn discard(
     mut incoming: impl Body<Data = Bytes> + Unpin,
     user: &User,
@@ -107,7 +107,7 @@ pub(super) async fn discard(
             read_bytes += frame.data_ref().map_or(0, Bytes::len);
         }
     };
-    // Late or not, it is answered now.
+    // Respond even if draining timed out.
     let _ = timeout(time, rest).await;
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn little_is_read_of_what_a_stranger_may_not_send() {
+    async fn rejected_unauthenticated_body_is_barely_read() {
         let piece = Bytes::from(vec![b'x'; 16 * 1024]);
         for (user, most_bytes) in
             [(User::anonymous(), REFUSED_STRANGER_BYTES), (User::admin(), REFUSED_BYTES)]

@@ -1,7 +1,6 @@
-//! Requests as metrics and traces see them: from outside of all that answers them, to the last byte of their answer.
+//! Request metrics and tracing middleware. Wraps the entire handler chain, up to the last response byte.
 //!
-//! Labels are made of what is served and of nothing that a client says, and of a stranger's request not even that. Strangers are
-//! not traced.
+//! Labels come from served resources, never from client input. Unauthenticated requests get no resource labels and are not traced.
 
 mod counts;
 
@@ -24,22 +23,22 @@ use crate::request_info::{Object, RequestInfo, ServedBy};
 
 use counts::{Counts, RequestLabels};
 
-/// What proxies say of a client that has gone before its answer.
+/// The status code that proxies log when the client disconnects before the response.
 const GONE: u16 = 499;
-/// Of what a client says freely, in a span. No name is longer.
+/// Size limit for client-controlled strings in a span. No valid name is longer.
 const TEXT_BYTES: usize = 256;
-/// Paths of no resource that are told apart, by what they begin with.
+/// Non-resource path prefixes that get their own label.
 const PATHS: [&str; 8] =
     ["/apis", "/api", "/healthz", "/livez", "/metrics", "/openapi", "/readyz", "/version"];
 
-/// What one server knows of its requests.
+/// Request metrics and spans of one server.
 #[derive(Default)]
 pub(super) struct RequestMetrics {
     pub(super) counts: Counts,
     pub(super) spans: OnceLock<Arc<Spans>>,
 }
 
-/// A request under way. It is counted when this is dropped.
+/// An in-flight request, recorded on drop.
 pub(super) struct RequestTimer {
     meter: Arc<RequestMetrics>,
     class: RequestLabels,
@@ -48,7 +47,7 @@ pub(super) struct RequestTimer {
     span: Option<Box<Span>>,
 }
 
-/// There is no user where what the request shows proves nothing.
+/// Starts measuring a request. There is no user if authentication failed.
 pub(super) fn begin<Content>(
     server: &Server,
     request: &Request<Content>,
@@ -75,7 +74,7 @@ pub(super) fn begin<Content>(
 }
 
 impl RequestTimer {
-    /// Stays with an answer until that is all made.
+    /// Attaches the measurement to the response until its body completes.
     pub(super) fn end(mut self, reply: Reply) -> Reply {
         self.code = reply.status().as_u16();
         if reply.body().size_hint().exact().is_some() {
@@ -101,7 +100,7 @@ impl Drop for RequestTimer {
     }
 }
 
-/// As Kubernetes' metrics spell it.
+/// Returns the verb label used in Kubernetes' metrics.
 fn verb(asked: &RequestInfo) -> &'static str {
     let part = asked.object.as_ref().map_or("", |it| &it.subresource);
     match asked.verb.as_str() {
@@ -117,7 +116,7 @@ fn verb(asked: &RequestInfo) -> &'static str {
     }
 }
 
-/// Names the resource, if it is served. What other servers have is not known here.
+/// Sets the resource labels if the resource is served locally. Aggregated resources are unknown here.
 fn name(class: &mut RequestLabels, asked: &RequestInfo, object: &Object, resources: &Resources) {
     class.scope = match object {
         _ if !object.name.is_empty() || asked.verb == "create" => "resource",
@@ -137,7 +136,7 @@ fn name(class: &mut RequestLabels, asked: &RequestInfo, object: &Object, resourc
     }
 }
 
-/// Without the query, in which `kubectl exec` has its command.
+/// Builds a span. Omits the query, which holds the `kubectl exec` command.
 fn span<Content>(
     (spans, user): (&Arc<Spans>, &User),
     request: &Request<Content>,

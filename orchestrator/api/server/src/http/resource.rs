@@ -1,4 +1,4 @@
-//! Requests about resources: from method, path and query to a verb, and back.
+//! REST handlers for resources. Map the method, path and query to a pipeline verb and render the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use super::route::{ResourcePath, Route};
 use super::watch_memory::WatchMemory;
 use super::{RequestContext, Server, watch_stream};
 
-/// The longest name that a program may give itself.
+/// Maximum length of a field manager name.
 const MANAGER_BYTES: usize = 128;
 
 impl Server {
@@ -48,7 +48,7 @@ impl Server {
         }
     }
 
-    /// Whoever does not say which state to read gets the newest; while nobody leads, the last known one, and is told so.
+    /// Serves a read without a resourceVersion from the latest state. Without a leader, serves the last known state with a warning.
     async fn read_newest(
         &self,
         context: &RequestContext<'_>,
@@ -91,7 +91,7 @@ impl Server {
         context: &RequestContext<'_>,
         target: &Target<'_>,
     ) -> Result<View, Status> {
-        // Answers to questions are not for rows.
+        // Review results have no Table form.
         let question = target.resource.definition.question;
         let has_rows = matches!(question, None | Some(ReviewKind::Usage | ReviewKind::Trouble));
         Ok(View {
@@ -119,7 +119,7 @@ impl Server {
         };
         let bytes = self.receive(context, verb, &target, incoming).await?;
         let mut decided = self.decide(context, verb, &target, bytes.clone(), &options).await;
-        // This server may hear of a new definition with the view on which it decides.
+        // The view used for the write may contain a newer CRD than the one used for routing.
         if decided.as_ref().is_err_and(Status::is_redefined)
             && let Route::Resource(path) = Route::parse(&self.pipeline.resources(), context.path)
         {
@@ -215,7 +215,7 @@ impl Server {
         let query = &context.query;
         let mut field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
         if !target.name.is_empty() {
-            // The old way to watch one object.
+            // The legacy path for watching one object.
             field_selector = format!("metadata.name={}", target.name);
         }
         let options = WatchOptions {
@@ -244,7 +244,7 @@ impl Server {
     }
 }
 
-/// The resource whose rows a table of what the target gives has; `None` for kinds that only travel.
+/// Returns the resource whose Table columns apply to the target. `None` for kinds that are never stored.
 fn rows_of<'a>(target: &'a Target<'_>) -> Option<&'a Resource> {
     let travels = target.subresource.as_ref().is_some_and(|part| part.kind.is_some());
     (!travels).then_some(&*target.resource)
@@ -309,7 +309,7 @@ pub(super) fn list_options(context: &RequestContext<'_>) -> Result<ListOptions, 
     })
 }
 
-/// Whether nothing is to be written; anything but `All` means nothing.
+/// Parses `dryRun`. The only valid value is `All`.
 fn dry_run(context: &RequestContext<'_>) -> Result<bool, Status> {
     match context.query.get("dryRun") {
         None => Ok(false),
@@ -342,7 +342,7 @@ fn write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
     Ok(WriteOptions { dry_run: dry_run(context)?, field_validation, manager: manager(context)? })
 }
 
-/// What the program calls itself: what it says it is called here, or the first part of its user agent.
+/// Returns the field manager: the `fieldManager` parameter, or the first part of the user agent.
 fn manager(context: &RequestContext<'_>) -> Result<String, Status> {
     let Some(name) = context.query.get("fieldManager") else {
         let agent = context.headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
@@ -367,7 +367,7 @@ fn patch_options(field: &str, reason: &str, message: &str) -> Status {
     Status::invalid_field("PatchOptions.meta.k8s.io \"\"", field, reason, message)
 }
 
-/// What the body says; the query says it for clients that send no body.
+/// Reads DeleteOptions from the body, or from the query if there is no body.
 fn delete_options(
     context: &RequestContext<'_>,
     body: &serde_json::Value,

@@ -1,4 +1,5 @@
-//! `metrics.k8s.io`: what `kubectl top` reads. Nothing is stored: the Nodes or Pods that are meant are listed, and their machines asked.
+//! Resource metrics API (`metrics.k8s.io`, the counterpart of metrics-server), used by `kubectl top`. Stores nothing: each request lists
+//! the Nodes or Pods and queries their machines.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,9 +22,9 @@ use crate::status::Status;
 
 pub(super) mod text;
 
-/// How many machines one request asks at once. Each takes a connection.
+/// Machines queried concurrently per request. Each takes a connection.
 const AT_ONCE: usize = 32;
-/// How many that do not answer are named; each is a header.
+/// Maximum unresponsive machines to report. Each takes a header.
 const MOST_NAMED: usize = 8;
 
 impl Server {
@@ -57,7 +58,7 @@ impl Server {
         Ok(reply)
     }
 
-    /// The Nodes or Pods that a request is about.
+    /// Lists the Nodes or Pods that a request selects.
     async fn meant(
         &self,
         context: &RequestContext<'_>,
@@ -78,7 +79,7 @@ impl Server {
         self.pipeline.list(&User::system("metrics"), &all, &options).await
     }
 
-    /// Puts their metrics in the place of objects. Gives why machines have not answered.
+    /// Replaces objects with their metrics. Returns the errors of unresponsive machines.
     async fn measure(
         &self,
         path: &ResourcePath,

@@ -1,4 +1,4 @@
-//! Answers.
+//! HTTP response builders.
 
 use std::io;
 
@@ -17,9 +17,9 @@ use crate::status::Status;
 
 use super::content::negotiate::Encoding;
 
-/// The body of every answer.
+/// The body type of all responses.
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
-/// An answer.
+/// An HTTP response.
 pub type Reply = Response<Body>;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -44,7 +44,7 @@ pub(super) fn json(value: &Value) -> Reply {
     new(200, JSON, whole(value.to_string()))
 }
 
-/// JSON bytes under a content type of their own.
+/// Bytes with a custom content type.
 pub(super) fn bytes(content_type: HeaderValue, bytes: impl Into<Bytes>) -> Reply {
     new(200, content_type, whole(bytes))
 }
@@ -60,22 +60,22 @@ pub(super) fn value(code: u16, encoding: Encoding, value: &Value) -> Reply {
     }
 }
 
-/// JSON that is there as bytes.
+/// Already serialized JSON.
 pub(super) fn json_bytes(code: u16, bytes: Bytes) -> Reply {
     new(code, JSON, whole(bytes))
 }
 
-/// JSON in pieces, as they are made.
+/// Streamed JSON.
 pub(super) fn json_stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Reply {
     new(200, JSON, streamed(futures::StreamExt::map(pieces, Ok)))
 }
 
-/// Text in pieces; an error cuts the connection.
+/// Streamed text. An error aborts the connection.
 pub(super) fn text_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
     new(200, TEXT, streamed(pieces))
 }
 
-/// The same of bytes.
+/// Streamed bytes. An error aborts the connection.
 pub(super) fn byte_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
     new(200, HeaderValue::from_static("application/octet-stream"), streamed(pieces))
 }
@@ -84,29 +84,28 @@ fn streamed(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> B
     StreamBody::new(futures::TryStreamExt::map_ok(pieces, Frame::data)).boxed_unsync()
 }
 
-/// Text.
 pub(super) fn text(code: u16, text: impl Into<Bytes>) -> Reply {
     new(code, TEXT, whole(text))
 }
 
-/// The path means nothing here.
+/// The 404 response for an unknown path.
 pub(super) fn nowhere() -> Reply {
     text(404, "404 page not found\n")
 }
 
-/// Nothing but a code.
+/// A response without a body.
 pub(super) fn empty(code: u16) -> Reply {
     let mut reply = Response::new(whole(Bytes::new()));
     *reply.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     reply
 }
 
-/// Why a request was not carried out.
+/// An error Status as JSON.
 pub(super) fn status(status: &Status) -> Reply {
     refusal(status, Encoding::Json)
 }
 
-/// The same in the encoding that the client wants.
+/// An error Status in the negotiated encoding.
 pub(super) fn refusal(status: &Status, encoding: Encoding) -> Reply {
     if status.code >= 500 {
         tracing::warn!(code = status.code, message = status.message, "request failed");
@@ -119,33 +118,33 @@ pub(super) fn refusal(status: &Status, encoding: Encoding) -> Reply {
     reply
 }
 
-/// The tag of content, by which a client asks whether it is still the same.
+/// Returns the ETag of `content`.
 pub(super) fn tag(content: &[u8]) -> HeaderValue {
     quoted(&hash(content))
 }
 
-/// The content's own name.
+/// Returns the SHA-256 of `content` in hex.
 pub(super) fn hash(content: &[u8]) -> String {
     Sha256::digest(content).iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// A tag of letters and digits.
+/// Quotes an alphanumeric hash as an ETag.
 pub(super) fn quoted(hash: &str) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{hash}\"")).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-/// Whether the client has what has this tag.
+/// Returns true if `If-None-Match` matches the ETag.
 pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     let tag = tag.to_str().unwrap_or_default();
     let texts = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
     let mut known = texts.flat_map(|text| text.split(',')).map(str::trim);
-    // Whoever has passed it on packed has made the tag a weak one.
+    // A compressing proxy turns the ETag into a weak one.
     known.any(|known| known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag)
 }
 
-/// Adds sentences for the client.
+/// Adds `Warning` headers.
 pub(super) fn warn(reply: &mut Reply, warnings: &[String]) {
-    /// Some clients take no longer head than twice this.
+    /// Some clients reject headers larger than twice this size.
     const MOST_BYTES: usize = 32 * 1024;
     let mut bytes = 0;
     for warning in warnings {

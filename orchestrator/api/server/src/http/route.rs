@@ -1,4 +1,4 @@
-//! From a path to what it is about.
+//! URL path router.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::registry::Resources;
 
 use crate::query::decode;
 
-/// What a path is about.
+/// The endpoint that a path refers to.
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
     Root,
@@ -21,22 +21,22 @@ pub(super) enum Route {
     GroupVersion(String, String),
     Resource(ResourcePath),
     OpenApi,
-    /// The document of all kinds that older clients read.
+    /// The OpenAPI v2 document.
     OlderOpenApi,
     OpenApiDocument {
         group: String,
         version: String,
     },
-    /// Who issues the cluster's tokens.
+    /// The OpenID configuration of the token issuer.
     Issuer,
-    /// By what they are checked.
+    /// The JWKS for verifying tokens.
     TokenKeys,
     Version,
     /// For Prometheus.
     Metrics,
-    /// `livez` and what comes after it.
+    /// A health endpoint such as `livez`, with the rest of the path.
     Health(String),
-    /// A group-version that is served, and a resource in it that is not.
+    /// An unknown resource in a served group version.
     NoResource,
     Nowhere,
 }
@@ -69,18 +69,18 @@ impl ResourcePath {
         }
     }
 
-    /// Whether it is about the streams of a pod.
+    /// Returns true for pod log, exec, attach and port-forward.
     pub(super) fn streams(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
         matches!(action, Some(Action::Log | Action::Exec | Action::Attach | Action::PortForward))
     }
 
-    /// Whether the request is for somebody else, and goes on to them.
+    /// Returns true for proxy subresources.
     pub(super) fn is_proxy(&self) -> bool {
         self.subresource.as_ref().is_some_and(|part| leads_on(part.action))
     }
 
-    /// A path that leads on, cut in two: up to the proxy, and what is asked of whoever is behind it, as the client wrote it.
+    /// Splits a proxy path into the API prefix and the unmodified backend path.
     pub(super) fn split<'a>(&self, path: &'a str) -> (String, &'a str) {
         let group: usize = if self.resource.names.group.is_empty() { 2 } else { 3 };
         let namespace: usize = if self.resource.namespaced() { 2 } else { 0 };
@@ -95,7 +95,7 @@ impl ResourcePath {
         (front, rest)
     }
 
-    /// Whether it is about a machine itself, and not its object.
+    /// Returns true if the machine itself serves the request, instead of its API object.
     pub(super) fn asks_machine(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
         matches!(
@@ -113,24 +113,24 @@ impl ResourcePath {
         )
     }
 
-    /// Whether it is about what nodes or pods use.
+    /// Returns true for node and pod metrics.
     pub(super) fn is_measured(&self) -> bool {
         self.resource.definition.question == Some(ReviewKind::Usage)
     }
 
-    /// Whether it is about what is wrong.
+    /// Returns true for the Trouble (diagnosis) resource.
     pub(super) fn is_trouble(&self) -> bool {
         self.resource.definition.question == Some(ReviewKind::Trouble)
     }
 
-    /// Whether it is about a certificate.
+    /// Returns true for a Person's certificate subresource.
     pub(super) fn certifies(&self) -> bool {
         self.subresource.as_ref().is_some_and(|part| part.action == Action::PersonCertificate)
     }
 }
 
 impl Route {
-    /// What those are told who use a version that is deprecated.
+    /// Returns the deprecation warnings of the requested version.
     pub(super) fn warnings(&self) -> &[String] {
         let Self::Resource(path) = self else { return &[] };
         path.resource.definition.custom.as_ref().map_or(&[], |version| version.warning.as_slice())
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_name_resources_in_and_out_of_namespaces() {
+    fn namespaced_and_cluster_scoped_paths_parse() {
         let found = |kind: &str, namespace: &str, name: &str, part| {
             let version = if kind == "deployments.apps" { "apps/v1" } else { "v1" };
             (format!("{kind} in {version}"), namespace.to_owned(), name.to_owned(), part)
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_proxy_stays_as_it_was_written() {
+    fn proxy_backend_path_is_preserved() {
         for (path, front, rest) in [
             ("/api/v1/namespaces/a/pods/b:80/proxy", "/api/v1/namespaces/a/pods/b:80/proxy", ""),
             ("/api/v1/nodes/n/proxy/", "/api/v1/nodes/n/proxy", "/"),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_lead_nowhere_say_how() {
+    fn unknown_paths_and_unknown_resources_are_distinguished() {
         assert_eq!(parse("/apis/foo/v1/x"), Route::Nowhere);
         assert_eq!(parse("/api/v2"), Route::Nowhere);
         assert_eq!(parse("/metrics/more"), Route::Nowhere);

@@ -1,4 +1,4 @@
-//! Requests that a pod or a machine answers, for as long as it takes, and the protocols that carry them.
+//! Long-running requests served by pods or machines, and their streaming protocols.
 
 mod connect;
 mod exec;

@@ -1,8 +1,8 @@
-//! What a watch takes of memory.
+//! Memory accounting for watches.
 //!
-//! It begins with what every request has. Once it has told what there was it is little more than a place in the history, and one client may
-//! have thousands: it moves to the memory that is kept for those, and takes its client's only for events that are on their way. If there is
-//! no room there it keeps what it has, so nobody has fewer watches for those of others.
+//! A watch starts with a normal request reservation. After its initial events it is little more than a history cursor, and a client may
+//! have thousands. It then moves to the idle watch pool and charges its client only for events in flight. If that pool is full it keeps its
+//! reservation, so other clients' watches never reduce a client's limit.
 
 use std::time::Duration;
 
@@ -12,23 +12,23 @@ use podium_limits::Quota;
 use super::connection::clients::MemoryPermit;
 use super::connection::limits::{BODY_WEIGHT, WATCH_BYTES};
 
-/// What an event takes beside its object.
+/// Memory overhead of an event besides its object.
 const EVENT_BYTES: usize = 256;
-/// An event waits for memory so long, then twice as long, and so on: ten seconds in all. Meanwhile it keeps an object that the history
-/// may have given up.
+/// Initial backoff while an event waits for memory. It doubles, for ten seconds in total. Meanwhile the event pins an object that may have
+/// been compacted.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const PAUSES: u32 = 11;
 
-/// See the module.
+/// The memory reservations of one watch.
 pub(super) struct WatchMemory {
-    /// Of the client; nothing once it has moved.
+    /// The reservation in the client's pool. Empty after the move.
     own: MemoryPermit,
-    /// Where to move, and what it takes there, until that was tried.
+    /// The idle pool and the size to reserve there, until the move is attempted.
     wanted: Option<(Quota<String>, usize)>,
     place: Option<MemoryPermit>,
 }
 
-/// A line that counts until it has left.
+/// An encoded event that holds its reservation until it is sent.
 struct AccountedLine {
     line: Bytes,
     _memory: MemoryPermit,
@@ -41,7 +41,7 @@ impl AsRef<[u8]> for AccountedLine {
 }
 
 impl WatchMemory {
-    /// Takes over the memory of a request whose selectors are so long.
+    /// Takes over a request's reservation. `selector_bytes` is the size of its selectors.
     pub(super) fn new(
         request: &MemoryPermit,
         watches: &Quota<String>,
@@ -51,12 +51,12 @@ impl WatchMemory {
         Self { own: request.hand_over(), wanted, place: None }
     }
 
-    /// Whether it has yet to try to move.
+    /// Returns true if the move has not been attempted yet.
     pub(super) fn is_new(&self) -> bool {
         self.wanted.is_some()
     }
 
-    /// There is nothing to tell for now.
+    /// Moves the watch to the idle pool, if possible.
     pub(super) fn settle(&mut self) {
         let Some((watches, bytes)) = self.wanted.take() else { return };
         self.place = watches.take(self.own.who().clone(), bytes);
@@ -65,12 +65,13 @@ impl WatchMemory {
         }
     }
 
-    /// Waits for memory for an object of this size; gives what makes a line count as that. `None` if the client does not take its events.
+    /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Returns `None` if the client is not
+    /// reading.
     pub(super) async fn room(&self, bytes: usize) -> Option<impl FnOnce(Bytes) -> Bytes + use<>> {
         let (mut memory, mut pauses) = (None, 0..PAUSES);
         let bytes = bytes + EVENT_BYTES;
         while let Some(place) = &self.place {
-            // Who takes all the memory of a class of clients does not end the watches of the others.
+            // Fall back to the idle pool, so that a client that exhausts its class cannot terminate others' watches.
             memory = self.own.beside(bytes).or_else(|| place.beside(bytes));
             if memory.is_some() {
                 break;
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_quiet_watch_takes_its_clients_memory_only_for_what_is_unsent() {
+    async fn idle_watch_charges_its_client_only_for_unsent_events() {
         let client = Quota::new(QuotaLimits { all: 1000, each: 1000 });
         let watches = Quota::new(QuotaLimits { all: WATCH_BYTES, each: WATCH_BYTES });
         let [first, second] = [(); 2].map(|()| {

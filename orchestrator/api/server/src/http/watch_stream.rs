@@ -1,4 +1,4 @@
-//! A watch on the wire: one line of JSON per event, for as long as the client wants.
+//! Watch response streaming: one line of JSON per event.
 
 use std::io;
 use std::sync::Arc;
@@ -25,13 +25,12 @@ use super::response::{self, Reply};
 use super::streams::websocket;
 use super::watch_memory::WatchMemory;
 
-/// How often a client that takes bookmarks gets one. Kubernetes sends one a minute; a client that comes back after a cut
-/// has at most this much to see again.
+/// Bookmark interval, as in Kubernetes. A reconnecting client replays at most this much history.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
-/// A watch without a time of its own ends after this, so that clients spread over servers again. Kubernetes: 30 to 60 minutes.
+/// Default watch timeout, which rebalances clients across servers. Kubernetes uses 30 to 60 minutes.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 
-/// What a watch needs on its way.
+/// State of a watch response.
 struct WatchStream {
     watcher: Watcher,
     memory: WatchMemory,
@@ -39,7 +38,7 @@ struct WatchStream {
     resource: Arc<Resource>,
     clock: Arc<dyn Clock>,
     first: bool,
-    /// For clients that take them.
+    /// Set if the client allows bookmarks.
     next_bookmark: Option<Instant>,
     deadline: Instant,
     closing: watch::Receiver<bool>,
@@ -52,7 +51,7 @@ enum State {
     Ended,
 }
 
-/// What a watch is to look like.
+/// Options of a watch response.
 pub(super) struct WatchParams {
     pub(super) memory: WatchMemory,
     pub(super) view: View,
@@ -61,7 +60,7 @@ pub(super) struct WatchParams {
     pub(super) timeout: Duration,
 }
 
-/// The answer that goes on.
+/// Builds the streaming response.
 pub(super) fn reply(
     watcher: Watcher,
     wanted: WatchParams,
@@ -84,9 +83,9 @@ pub(super) fn reply(
     response::json_stream(lines(watching))
 }
 
-/// The same for browsers, which cannot read an answer that goes on: each event is a message of a WebSocket.
+/// Serves a watch over a WebSocket, one message per event, for browsers that cannot read a streaming response.
 pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
-    // Those of logs are taken for it too; events are texts in any of them.
+    // The log subprotocols are accepted too. Events are always text messages.
     let protocols = &["", "binary.k8s.io", "base64.binary.k8s.io"];
     let (reply, _, socket) = websocket::upgrade(Request::from_parts(request, ()), protocols)?;
     let events = BodyStream::new(watch.into_body());
@@ -145,13 +144,13 @@ impl WatchStream {
         }
     }
 
-    /// The line of an event, when there is memory for it. Otherwise the watch ends before it, and its client goes on from there.
+    /// Encodes an event once memory is reserved. Otherwise the watch closes before the event, and the client resumes there.
     async fn counted(&mut self, event: &WatchEvent) -> Option<Bytes> {
         let count = self.memory.room(event.object.stored_bytes()).await?;
         Some(count(self.line(event)))
     }
 
-    /// The time is over: a client that takes bookmarks learns how far it has come.
+    /// Ends the watch on timeout, with a final bookmark if the client allows one.
     fn last(&mut self) -> Option<Bytes> {
         self.state = State::Ended;
         let bookmark = self.next_bookmark.and_then(|_| self.watcher.bookmark())?;

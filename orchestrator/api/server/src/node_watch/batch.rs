@@ -1,4 +1,4 @@
-//! What a voter says to a node at one time, and the pieces of it that it says to all.
+//! Updates that a voter sends to a node, and the batches that they share.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,48 +7,47 @@ use podium_store::{CacheChange, CacheUpdate, Record, Revision};
 
 use super::{Keys, projection};
 
-/// A part of the whole is ended when it has so many bytes of keys and values. A quarter of what nodes take as a frame, so that a
-/// large object still fits behind them.
+/// Size of a snapshot part in key and value bytes. A quarter of the frame limit, so that one more large object fits.
 const PART_BYTES: usize = 1024 * 1024;
 
-/// All that takes a node to a revision. It counts only when the last piece has come.
+/// An update that brings a node to a revision. It takes effect only once complete.
 #[derive(Debug, Clone)]
 pub struct WatchBatch {
-    /// Where the node is afterwards.
+    /// The node's revision after the update.
     pub revision: Revision,
-    /// This is its whole share, and it is to forget whatever else it has. Only the first of a feed is.
+    /// True for a full snapshot that replaces the node's state. Only a stream's first update is one.
     pub is_whole: bool,
-    /// In their order; none if only time has passed.
+    /// The changes in order. Empty for a heartbeat.
     pub pieces: Vec<BatchPart>,
 }
 
-/// Some changes.
+/// A run of changes.
 #[derive(Debug, Clone)]
 pub enum BatchPart {
-    /// The same that other nodes are told.
+    /// A batch shared with other nodes.
     Shared(Arc<SharedChanges>),
-    /// Chosen for this node.
+    /// Changes specific to this node.
     Own(Vec<CacheChange>),
 }
 
-/// Changes that are the same for all nodes, and what they are on the wire.
+/// A batch of changes common to all nodes, with its cached wire encoding.
 #[derive(Debug, Clone, Default)]
 pub struct SharedChanges {
     changes: Vec<CacheChange>,
     bytes: usize,
-    /// The keys of the digests among them.
+    /// The keys of the trimmed objects in the batch.
     digests: Keys,
     packed: OnceLock<Bytes>,
 }
 
 impl WatchBatch {
-    /// Of all keys and values.
+    /// Returns the total size of keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.pieces.iter().map(BatchPart::bytes).sum()
     }
 
-    /// The same as a mirror takes it, with nothing shared.
+    /// Converts the update into unshared events for a worker's watch cache.
     #[must_use]
     pub fn into_news(self) -> Vec<CacheUpdate> {
         let changes = self.pieces.iter().flat_map(BatchPart::changes);
@@ -73,7 +72,7 @@ impl WatchBatch {
 }
 
 impl BatchPart {
-    /// In their order.
+    /// Returns the changes in order.
     #[must_use]
     pub fn changes(&self) -> &[CacheChange] {
         match self {
@@ -82,7 +81,7 @@ impl BatchPart {
         }
     }
 
-    /// Of their keys and values.
+    /// Returns the total size of keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -93,7 +92,7 @@ impl BatchPart {
 }
 
 impl SharedChanges {
-    /// What `pack` makes of the changes. Only the first who asks is asked to.
+    /// Returns the wire encoding, calling `pack` only the first time.
     pub fn packed(&self, pack: impl FnOnce(&[CacheChange]) -> Bytes) -> &Bytes {
         self.packed.get_or_init(|| pack(&self.changes))
     }
@@ -119,7 +118,7 @@ impl SharedChanges {
         self.changes.insert(place, change);
     }
 
-    /// Of a parcel in which each key is once.
+    /// Removes a change. Keys in the batch must be unique.
     pub(super) fn remove(&mut self, place: usize) -> CacheChange {
         self.packed.take();
         let change = self.changes.remove(place);

@@ -1,7 +1,7 @@
-//! What all nodes are told, kept once: as it is now, in pages; and how it came to be so, in a log.
+//! State shared by all node-scoped watches: a paged snapshot and a change log.
 //!
-//! Both are made of [`SharedChanges`]s, which feeds share. A change makes one page anew and leaves the others as they are packed. Changes
-//! are numbered, and all that is known here of a node is the number of the next one that it needs.
+//! Both consist of [`SharedChanges`]s that all streams share. A change rebuilds one page and leaves the others' compressed form intact.
+//! Changes are numbered, so a node's position is just the next number that it needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Included, Unbounded};
@@ -11,21 +11,20 @@ use podium_store::{CacheChange, Record};
 
 use super::batch::{SharedChanges, key_of, size};
 
-/// A parcel is full with so many bytes of keys and values: twice what deflate looks back, and packed within a millisecond or two.
+/// Batch size in key and value bytes: twice the deflate window, and compressible in a millisecond or two.
 const PARCEL_BYTES: usize = 64 * 1024;
-/// The log may have so many bytes, or as many as the pages if those have more: who is further behind is better off beginning anew.
+/// Log size limit, or the snapshot size if that is larger. For a node further behind, a resync is cheaper.
 const LOG_BYTES: usize = 4 * 1024 * 1024;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct BroadcastLog {
-    /// Records in the order of their keys. Each page is under the least key that belongs in it; the first under the empty one.
+    /// Records in key order. Each page is indexed by its lower bound, and the first by the empty key.
     pages: BTreeMap<Arc<str>, Arc<SharedChanges>>,
     pages_bytes: usize,
-    /// Each with the number of its first change.
+    /// Sealed batches, each with the number of its first change.
     log: VecDeque<(u64, Arc<SharedChanges>)>,
     log_bytes: usize,
-    /// The changes behind those.
+    /// Changes that are not sealed yet.
     open: SharedChanges,
     /// The number that the next change gets.
     end: u64,
@@ -51,7 +50,7 @@ impl BroadcastLog {
         self.pages.values()
     }
 
-    /// What all hold under a key.
+    /// Returns the common record for a key.
     pub(super) fn get(&self, key: &str) -> Option<&Arc<Record>> {
         let (_, page) = self.pages.range::<str, _>((Unbounded, Included(key))).next_back()?;
         match &page.changes()[place(page, key).ok()?] {
@@ -60,7 +59,7 @@ impl BroadcastLog {
         }
     }
 
-    /// All are to hold this under the key, or nothing.
+    /// Sets or deletes a common record.
     pub(super) fn set(&mut self, key: &Arc<str>, record: Option<Arc<Record>>) {
         if self.get(key).map(|it| it.mod_revision) == record.as_ref().map(|it| it.mod_revision) {
             return;
@@ -96,7 +95,7 @@ impl BroadcastLog {
         }
     }
 
-    /// The changes so far are a parcel of the log.
+    /// Seals the open changes into a log batch.
     pub(super) fn seal(&mut self) {
         if self.open.changes().is_empty() {
             return;
@@ -109,7 +108,7 @@ impl BroadcastLog {
         }
     }
 
-    /// Nobody needs the changes before this one.
+    /// Trims log batches before change `number`.
     pub(super) fn forget_before(&mut self, number: u64) {
         while self.log.front().is_some_and(|(first, parcel)| end_of(*first, parcel) <= number) {
             self.forget_oldest();
@@ -120,12 +119,12 @@ impl BroadcastLog {
         self.log_bytes -= self.log.pop_front().map_or(0, |(_, parcel)| parcel.bytes());
     }
 
-    /// Whether the log still has the change of this number, and all behind it.
+    /// Returns true if the log still covers change `number` onwards.
     pub(super) fn reaches(&self, number: u64) -> bool {
         number >= self.log.front().map_or(self.first_open(), |(first, _)| *first)
     }
 
-    /// The parcels of the log with changes from one number on and before another, each with how many of its own come earlier.
+    /// Returns the batches that cover `from..to`, each with the number of leading changes to skip.
     pub(super) fn sealed(
         &self,
         from: u64,
@@ -136,7 +135,7 @@ impl BroadcastLog {
         parcels.map(move |(first, parcel)| (parcel, from.saturating_sub(*first) as usize))
     }
 
-    /// The changes from a number on that are in no parcel yet.
+    /// Returns the unsealed changes from `from` onwards.
     pub(super) fn unsealed(&self, from: u64) -> &[CacheChange] {
         &self.open.changes()[from.saturating_sub(self.first_open()) as usize..]
     }
@@ -146,7 +145,7 @@ impl BroadcastLog {
     }
 }
 
-/// Halves until no page is too full, or has one record: large objects that stayed together would be more than a node takes as a frame.
+/// Splits pages until each fits or holds one record. Several large objects in one page could exceed a node's frame limit.
 fn divide(
     least: Arc<str>,
     changes: &[CacheChange],
@@ -165,7 +164,7 @@ fn end_of(first: u64, parcel: &SharedChanges) -> u64 {
     first.saturating_add(parcel.changes().len() as u64)
 }
 
-/// Where a key is in a page, or belongs.
+/// Binary-searches a page for a key.
 fn place(page: &SharedChanges, key: &str) -> Result<usize, usize> {
     page.changes().binary_search_by(|change| (**key_of(change)).cmp(key))
 }
@@ -177,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_objects_behind_many_small_ones_have_a_page_each() {
+    fn large_objects_get_separate_pages() {
         let mut common = BroadcastLog::new();
         let small = (0..200).map(|number| (format!("a{number:03}"), 10));
         let large = (0..5).map(|number| (format!("b{number}"), 1024 * 1024));

@@ -1,6 +1,7 @@
-//! The Secrets that every node needs: certificates that Ingresses and Gateways of Podium's classes name, and may name.
+//! Tracking of the TLS Secrets that every node needs: those that Ingresses and Gateways of Podium's classes reference and are allowed to
+//! use.
 //!
-//! A Secret of another type than [`SECRET_TYPE`] is never among them, whoever names it.
+//! Only Secrets of type [`SECRET_TYPE`] are ever included.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -13,17 +14,17 @@ use serde_json::Value;
 static OF_NAMERS: LazyLock<[String; 2]> = LazyLock::new(|| WITH_SECRETS.each_ref().map(prefix));
 static OF_CHARTER: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
 
-/// See the module. All keys are those of the store.
+/// Index of referenced TLS Secrets, by store key.
 #[derive(Debug, Default)]
 pub(super) struct Certificates {
-    /// What each object names.
+    /// The Secrets that each object references.
     named_by: BTreeMap<Arc<str>, Vec<Arc<str>>>,
-    /// All that are named, and whether each is there and a certificate.
+    /// All referenced Secrets, and whether each exists with the TLS type.
     named: BTreeMap<Arc<str>, bool>,
 }
 
 impl Certificates {
-    /// As of a view.
+    /// Builds the index from a view.
     pub(super) fn of(view: &View) -> Self {
         let mut all = Self::default();
         all.read(view, OF_NAMERS.iter().flat_map(|prefix| view.range(prefix)));
@@ -31,17 +32,17 @@ impl Certificates {
         all
     }
 
-    /// The keys of all.
+    /// Returns the keys of all distributed Secrets.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.named.iter().filter(|(_, counts)| **counts).map(|(key, _)| key)
     }
 
-    /// Whether this is one.
+    /// Returns true if this Secret is distributed.
     pub(super) fn include(&self, key: &str) -> bool {
         self.named.get(key) == Some(&true)
     }
 
-    /// Something has happened to a key. Gives the Secrets that have come or gone by it.
+    /// Processes a changed key and returns the Secrets that were added or removed.
     pub(super) fn observe(&mut self, key: &Arc<str>, view: &View) -> Vec<Arc<str>> {
         let is_among = |prefixes: &[String]| prefixes.iter().any(|it| key.starts_with(it));
         if let Some(counted) = self.named.get_mut(key) {

@@ -1,4 +1,4 @@
-//! Which nodes may lend an image of containers. No digest says so: a worker asks a voter when it needs one.
+//! Peer lookup for peer-to-peer container image distribution. Trimmed Nodes omit image lists, so workers query a voter on demand.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -6,19 +6,19 @@ use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
-/// Each that is busy or has no room for lending is one more handshake before the registry is asked.
+/// Maximum peers returned. Each one that is busy or cannot serve costs a handshake before the fallback to the registry.
 const NAMED: usize = 3;
-/// All nodes may ask for an image that none has. A megabyte or two of text for each is what a voter can afford.
+/// Maximum Nodes scanned, one or two megabytes per query. All nodes may query for an image that none has.
 const LOOKED_AT: usize = 512;
 
-/// A few Ready nodes that list an image: of those that come next after `asker` by name, so that not all ask the same.
+/// Returns a few Ready nodes that list an image. Starts after `asker` in name order, to spread the load.
 #[must_use]
 pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     let own = ObjectKey::new(resources::NODES, "", asker).storage_key();
     let earlier = view.range(&prefix).take_while(|it| *it.key < *own);
     let others = view.range_after(&prefix, &own).chain(earlier).take(LOOKED_AT);
-    // Searching the text of hundreds is much cheaper than reading it.
+    // A substring search is much cheaper than parsing hundreds of Nodes.
     let listed = format!("\"{image}\"");
     let having = others.filter(|it| str::from_utf8(&it.value).is_ok_and(|it| it.contains(&listed)));
     let nodes = having.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());

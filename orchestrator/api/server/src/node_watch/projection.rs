@@ -1,7 +1,7 @@
-//! What a worker is told of other nodes: a Node or a Machine with only those fields that lead to it.
+//! Trimmed Nodes and Machines for workers, with only the fields needed to reach another node.
 //!
-//! Tunnels, routes, the filter, Services and sessions between machines read them as they read the whole. Each change of a digest goes
-//! to all workers, so nothing belongs here that changes while a machine only does its work: no condition, no taint, no image.
+//! Tunnels, routes, the packet filter, Services and peer sessions read them like full objects. Every change is sent to all workers, so
+//! fields that change in normal operation (conditions, taints, images) must stay out.
 
 use std::sync::LazyLock;
 
@@ -15,17 +15,17 @@ use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 static NODES: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::NODES, None));
 static MACHINES: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::MACHINES, None));
 
-/// Of the keys of all objects that have digests.
+/// Returns the store key prefixes of trimmed kinds.
 pub(super) fn prefixes() -> [&'static str; 2] {
     [&NODES, &MACHINES]
 }
 
-/// Whether the object under this key has one.
+/// Returns true if the object at this key is sent trimmed.
 pub(super) fn is_digested(key: &str) -> bool {
     prefixes().iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// The digest of a Node or a Machine.
+/// Trims a Node or Machine.
 pub(super) fn of(record: &Record) -> Record {
     let whole = str::from_utf8(&record.value).unwrap_or_default();
     let parts = pick(whole, ["metadata", "spec", "status"]).map(Option::unwrap_or_default);
@@ -46,7 +46,7 @@ fn node([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     ]
 }
 
-/// The slots say whom to ask for an image of the operating system.
+/// Keeps the OS slots, which show which peers have an OS image.
 fn machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     [
         with_part(metadata, &["name"], ("annotations", &[PROVEN_ADDRESSES])),
@@ -55,7 +55,7 @@ fn machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     ]
 }
 
-/// Some fields of an object, and some of one more.
+/// Selects fields of an object and of one nested object.
 fn with_part(text: &str, names: &[&str], (part, inner): (&str, &[&str])) -> String {
     let [below] = pick(text, [part]);
     let below = object(chosen(below.unwrap_or_default(), inner));
@@ -66,7 +66,7 @@ fn chosen<'a>(text: &'a str, names: &'a [&str]) -> impl Iterator<Item = (&'a str
     fields(text).filter(move |(name, _)| names.contains(name))
 }
 
-/// Without the fields that are empty objects.
+/// Builds a JSON object, omitting fields that are empty objects.
 fn object<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let fields = fields.filter(|(_, value)| *value != "{}");
     let fields: Vec<String> = fields.map(|(name, value)| format!("\"{name}\":{value}")).collect();

@@ -1,4 +1,4 @@
-//! What comes to a node with the claims of its pods ([`podium_types::node_scope::pvcs`]), kept true as they are bound.
+//! Tracking of the objects that a node receives through its pods' PVCs ([`podium_types::node_scope::pvcs`]), updated as the PVCs are bound.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -14,24 +14,24 @@ use crate::stored_objects::lookup;
 static VOLUMES: LazyLock<String> =
     LazyLock::new(|| ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None));
 
-/// If the key is a volume's, that of the claim which it is for.
+/// If `key` is a PersistentVolume, returns the key of its PVC.
 pub(super) fn holder(key: &str, view: &View) -> Option<Arc<str>> {
     let volume = key.starts_with(&*VOLUMES).then(|| view.get(key))??;
     let claim = pvcs::holder(&serde_json::from_slice(&volume.value).ok()?)?;
     Some(claim.storage_key().into())
 }
 
-/// By the storage key of each claim of the node's pods, what it brings.
+/// The dependent objects of each of the node's PVCs, by store key.
 #[derive(Debug, Default)]
 pub(super) struct PvcDependencies(BTreeMap<Arc<str>, Keys>);
 
 impl PvcDependencies {
-    /// Everything that some claim brings.
+    /// Returns the dependent objects of all PVCs.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.0.values().flatten()
     }
 
-    /// Goes on with the claims among all that the node's pods name.
+    /// Syncs the tracked PVCs with the keys that the node's pods reference.
     pub(super) fn follow<'a>(
         &mut self,
         named: impl Iterator<Item = &'a Arc<str>>,
@@ -46,7 +46,7 @@ impl PvcDependencies {
         }
     }
 
-    /// Looks anew at the claims that are stale, or bring something that is. Says whether one brings other things now.
+    /// Recomputes PVCs that are stale or have a stale dependency. Returns true if any dependencies changed.
     pub(super) fn renew(&mut self, stale: &Keys, node: &str, view: &View) -> bool {
         let mut differs = false;
         for (claim, keys) in &mut self.0 {

@@ -1,6 +1,6 @@
-//! Reads what happens in the store, once for all nodes, and knows whom it concerns. Synchronous, and without a clock.
+//! Event router of the node-scoped watch. Reads store changes once and dispatches them to the affected nodes. Synchronous, without a clock.
 //!
-//! Events only say which keys to look at: all is taken from one view, so all that is here is true of one revision.
+//! Events only mark keys as dirty. All values come from one view, so the state is consistent at one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -18,31 +18,30 @@ use super::scope::{NodeScope, Sources};
 use super::targeting::NodeTarget;
 use super::{FeedError, Keys, NodeDetail, projection, pvcs};
 
-/// All objects.
+/// Store key prefix of all API objects.
 pub(super) const ROOT: &str = "/registry/";
 
 static COMMON: LazyLock<Vec<String>> =
     LazyLock::new(|| CLUSTER_WIDE.iter().map(|it| ObjectKey::prefix(it, None)).collect());
 
-/// A session of a node. One that has begun anew has two for a while.
+/// ID of a node's stream. A reconnecting node briefly has two.
 pub(super) type FollowerId = u64;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Router {
     view: View,
     common: BroadcastLog,
-    /// How far the common changes were when all were woken last: the number of the next, and the revision.
+    /// The next change number and the revision at the last broadcast.
     announced: (u64, Revision),
     certificates: Certificates,
-    /// By their names, all nodes that follow or that anything is addressed to.
+    /// Nodes that are subscribed or have objects assigned, by name.
     nodes: BTreeMap<String, NodeSubscription>,
     followers: BTreeMap<FollowerId, Follower>,
-    /// Who follows a key by name.
+    /// Subscribers of each individually watched key.
     naming: BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
-    /// Who is told [`NodeDetail::Whole`].
+    /// Subscribers with [`NodeDetail::Whole`].
     thorough: BTreeSet<FollowerId>,
-    /// Of those who have news; they are woken when nobody has to wait for the router.
+    /// Wakers of subscribers with updates, invoked after the router's lock is released.
     woken: Vec<Waker>,
 }
 
@@ -55,15 +54,15 @@ struct NodeSubscription {
 #[derive(Debug)]
 struct Follower {
     share: NodeScope,
-    /// The number of the next common change that it needs; none before it was told anything.
+    /// The next common change to send. `None` before the initial sync.
     cursor: Option<u64>,
-    /// Whether its own share may have changed since it was told last.
+    /// Whether the node's own scope may have changed since its last update.
     is_touched: bool,
     waker: Option<Waker>,
 }
 
 impl Router {
-    /// One that knows nothing of its view yet: it is to [`Router::learn`] all of [`Router::first_keys`].
+    /// Creates an empty router. The caller must [`Router::learn`] all of [`Router::first_keys`].
     pub(super) fn new(view: View) -> Self {
         Self {
             common: BroadcastLog::new(),
@@ -92,9 +91,9 @@ impl Router {
         std::mem::take(&mut self.woken)
     }
 
-    /// Goes on to what the store has applied, and gives that revision. `skipped` is for a planted bug.
+    /// Advances to the store's applied revision and returns it. `skipped` is for an injected bug.
     ///
-    /// What the history has forgotten is found by comparing, so that no node has to begin anew for it.
+    /// If the history was compacted, diffs the two views so that no node has to resync.
     pub(super) fn catch_up(&mut self, store: &dyn StoreHandle, skipped: u64) -> Revision {
         let view = store.local();
         if view.revision() > self.view.revision() {
@@ -109,7 +108,7 @@ impl Router {
         self.view.revision()
     }
 
-    /// A key holds something else than it did `before`.
+    /// Processes a key that changed since `before`.
     pub(super) fn learn(&mut self, key: &Arc<str>, before: &View) {
         if let Some(address) = NodeTarget::of(key) {
             return self.readdress(key, address, before);
@@ -137,7 +136,7 @@ impl Router {
         }
     }
 
-    /// Certificates may have come or gone with an object.
+    /// Updates the distributed TLS Secrets after a change to `key`.
     fn certify(&mut self, key: &Arc<str>) {
         for secret in self.certificates.observe(key, &self.view) {
             if self.certificates.include(&secret) {
@@ -166,7 +165,7 @@ impl Router {
                 touch(self.followers.get_mut(id), &mut self.woken, |share| share.touch(key));
             }
         }
-        // What has one node, and has it still, had no other.
+        // A single-node object that stays on its node has no previous node to notify.
         if stays && address == NodeTarget::NodeName {
             return;
         }
@@ -207,12 +206,12 @@ impl Router {
         self.tidy(share.node());
     }
 
-    /// Whether something has changed for all since they were woken last.
+    /// Returns true if there are common changes since the last broadcast.
     pub(super) fn has_news(&self) -> bool {
         self.common.end() > self.announced.0
     }
 
-    /// Wakes all.
+    /// Broadcasts the common changes by waking all subscribers.
     pub(super) fn announce(&mut self) {
         self.common.seal();
         self.announced = (self.common.end(), self.view.revision());
@@ -221,7 +220,7 @@ impl Router {
         self.woken.extend(self.followers.values_mut().filter_map(|it| it.waker.take()));
     }
 
-    /// What a node is to be told now; if nothing, it is woken when there is something.
+    /// Returns a node's next update, or registers its waker.
     pub(super) fn poll(
         &mut self,
         id: FollowerId,
@@ -231,7 +230,7 @@ impl Router {
         let (end, revision) = self.announced;
         match follower.cursor.filter(|_| !follower.is_touched) {
             None => self.tell(id).map(Some),
-            // No further than all others, so that it is told what they are.
+            // Stop at the last broadcast, so that all nodes share the same batches.
             Some(cursor) if cursor < end => {
                 let pieces = follower.logged(&self.common, cursor, end)?;
                 Ok(Some(WatchBatch { revision, is_whole: false, pieces }))
@@ -243,7 +242,7 @@ impl Router {
         }
     }
 
-    /// All that takes a node to the router's revision.
+    /// Builds the update that brings a node to the router's revision.
     pub(super) fn tell(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
         let addressed = &self.nodes.get(follower.share.node()).ok_or(FeedError::Ended)?.keys;
@@ -272,7 +271,7 @@ impl Router {
 }
 
 impl Follower {
-    /// What the log's parcels have from one number to another, where the follower is afterwards.
+    /// Returns the logged changes in `from..to` and advances the cursor.
     fn logged(
         &mut self,
         common: &BroadcastLog,
@@ -312,7 +311,7 @@ fn note_naming(
     }
 }
 
-/// The keys that were written behind one revision and up to another, if the history still has them.
+/// Returns the keys written in `(after, up_to]`, unless that history was compacted.
 fn written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<Keys> {
     let (mut watch, mut keys) = (store.watch(ROOT, after).ok()?, Keys::new());
     while let Some(event) = watch.next().now_or_never() {

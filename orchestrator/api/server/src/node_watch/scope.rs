@@ -1,7 +1,7 @@
-//! What one node holds beside what all do.
+//! Per-node part of the node-scoped watch.
 //!
-//! The router only says which keys to look at. What has become of them is found when the node is ready to be told, so however slow
-//! it is, no more waits for it than the keys of its share.
+//! The router only marks keys as dirty. Their values are read when the node is ready for an update, so a slow node buffers no more than the
+//! keys of its scope.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -18,20 +18,19 @@ use super::{Keys, NodeDetail, projection, targeting};
 
 static PODS: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::PODS, None));
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct NodeScope {
     node: String,
     detail: NodeDetail,
-    /// The keys of its Node and its Machine.
+    /// The keys of the node's own Node and Machine.
     itself: [Arc<str>; 2],
     pods: BTreeMap<Arc<str>, Pod>,
     brought: PvcDependencies,
-    /// All that it follows by key, whether there is such an object or not.
+    /// All keys watched by name, whether or not the object exists.
     named: Keys,
-    /// What it has been sent, and of which revision.
+    /// The revision last sent for each key.
     held: BTreeMap<Arc<str>, Revision>,
-    /// What is to be looked at.
+    /// Dirty keys.
     stale: Keys,
 }
 
@@ -42,17 +41,17 @@ struct Pod {
     names: Vec<Arc<str>>,
 }
 
-/// What a share is made of.
+/// Inputs for computing a node's scope.
 #[derive(Clone, Copy)]
 pub(super) struct Sources<'a> {
     pub(super) view: &'a View,
-    /// The objects that have the node for an address.
+    /// The objects assigned to the node.
     pub(super) addressed: &'a Keys,
     pub(super) certificates: &'a Certificates,
 }
 
 impl NodeScope {
-    /// Of the node of this name; nothing has been sent.
+    /// Creates an empty scope for the named node.
     pub(super) fn new(node: &str, detail: NodeDetail) -> Self {
         let key = |resource| Arc::from(ObjectKey::new(resource, "", node).storage_key());
         Self {
@@ -75,7 +74,7 @@ impl NodeScope {
         &self.named
     }
 
-    /// All of the share is to be looked at.
+    /// Marks the entire scope as dirty.
     pub(super) fn begin(&mut self, sources: Sources<'_>) {
         self.stale.clone_from(sources.addressed);
         if self.detail == NodeDetail::Whole {
@@ -85,12 +84,12 @@ impl NodeScope {
         }
     }
 
-    /// Something may have become of a key.
+    /// Marks a key as dirty.
     pub(super) fn touch(&mut self, key: &Arc<str>) {
         self.stale.insert(Arc::clone(key));
     }
 
-    /// An object is the node's no more. One that came and went while the node did not listen leaves nothing.
+    /// Removes an object from the scope. If it was never sent, nothing is queued.
     pub(super) fn withdraw(&mut self, key: &Arc<str>) {
         match self.held.contains_key(key) {
             true => self.touch(key),
@@ -98,13 +97,13 @@ impl NodeScope {
         }
     }
 
-    /// All nodes are told to forget a key, which this one follows for a reason of its own.
+    /// Resends a key that left the common state but is still in this node's scope.
     pub(super) fn lose(&mut self, key: &Arc<str>) {
         self.held.remove(key);
         self.touch(key);
     }
 
-    /// What the node is told of a parcel, from a place in it on: it gets no digest of what it holds whole.
+    /// Returns a batch's changes from `from` onwards, without trimmed versions of objects that the node holds in full.
     pub(super) fn piece(&self, parcel: &Arc<SharedChanges>, from: usize) -> BatchPart {
         let is_for_all = match self.detail {
             NodeDetail::Digests => !self.itself.iter().any(|key| parcel.digests().contains(key)),
@@ -116,7 +115,7 @@ impl NodeScope {
         }
     }
 
-    /// The same of changes that are in no parcel.
+    /// Filters out trimmed versions of fully held objects from unsealed changes.
     pub(super) fn sift(&self, changes: &[CacheChange]) -> BatchPart {
         BatchPart::Own(changes.iter().filter(|it| !self.holds_whole(key_of(it))).cloned().collect())
     }
@@ -128,7 +127,7 @@ impl NodeScope {
         }
     }
 
-    /// What has become of the stale keys, to be told behind what is common; and the keys that have come to be named, or ceased to.
+    /// Returns the dirty keys' changes, to send after the common ones, and the keys that started or stopped being watched.
     pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
         let mut stale = std::mem::take(&mut self.stale);
         let mut names_others = self.named.is_empty();
@@ -140,7 +139,7 @@ impl NodeScope {
         let renamed = if names_others { self.name(sources.view) } else { Keys::new() };
         stale.extend(renamed.iter().cloned());
         let mut changes: Vec<_> = stale.iter().filter_map(|it| self.change(it, sources)).collect();
-        // What a pod needs is there before the pod is, and after it.
+        // Send a pod's dependencies before the pod, and delete them after it.
         changes.sort_by_key(|change| match change {
             CacheChange::Put(record) => u8::from(record.key.starts_with(&*PODS)),
             CacheChange::Delete(key) => {
@@ -154,7 +153,7 @@ impl NodeScope {
         (changes, renamed)
     }
 
-    /// Says whether the pod may refer to other things than it did. Mostly its status has changed, and it is not decoded.
+    /// Returns true if the pod's references may have changed. Status-only changes skip decoding.
     fn read_pod(&mut self, key: &Arc<str>, record: Option<&Arc<Record>>) -> bool {
         let Some(record) = record else { return self.pods.remove(key).is_some() };
         if let Some(known) = self.pods.get_mut(key)
@@ -172,7 +171,7 @@ impl NodeScope {
         true
     }
 
-    /// Finds anew what is followed by key; gives the difference.
+    /// Recomputes the watched keys and returns the difference.
     fn name(&mut self, view: &View) -> Keys {
         let of_pods = || self.pods.values().flat_map(|pod| &pod.names);
         self.brought.follow(of_pods(), &self.node, view);

@@ -1,6 +1,6 @@
-//! The feeds of one voter: the reader that all share, when all are woken, and what each node is to be told next.
+//! A voter's watch streams to workers: the shared store reader, wakeup pacing, and per-node updates.
 //!
-//! No runtime and no clock: whoever runs the reader says how it sleeps.
+//! Independent of any runtime or clock: the caller supplies the sleep function.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -19,56 +19,56 @@ use super::{NodeDetail, WatchBatch};
 use crate::Pipeline;
 use crate::planted_bugs::Bug;
 
-/// A voter that has no news says so often that it is there; and makes sure so often that it is not cut off from the others.
+/// Interval for heartbeats on an idle stream, and for checking that this voter is not partitioned.
 pub const REMINDER: Duration = Duration::from_secs(3);
-/// How long the other end may take to say, or to take, what is due: a reminder, and what a read of the store may take before it.
+/// Send and receive timeout: one heartbeat interval plus the store read that may precede it.
 pub const PATIENCE: Duration = Duration::from_secs(15);
-/// Between a session that broke and the next: another voter is there at once, and none is soon.
+/// Reconnect delay. Another voter is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
-/// For each node that follows, all are left alone this long after they were woken together: several times what it takes to tell
-/// one. 10,000 hear twice a second at most of what changes for all, and a few at once.
+/// Pause per subscriber after a broadcast, several times the cost of one update. With 10,000 nodes, common changes go out at most twice a
+/// second; with few, immediately.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
-/// Between two looks at the store, so that a flood is read in batches and others have their turn.
+/// Delay between store polls, which batches bursts and lets other tasks run.
 const GATHERING: Duration = Duration::from_millis(1);
-/// So many records are read at a stretch when the first node comes: a few milliseconds.
+/// Records indexed between yields when the first node subscribes: a few milliseconds.
 const STRETCH: usize = 512;
 
-/// Why a session is over. The node may ask another voter.
+/// The reason why a stream closed. The node may try another voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FeedError {
-    /// The store was closed, or this voter does not know whether the cluster has gone on without it.
-    #[error("this voter does not know what happens any more")]
+    /// The store was closed, or this voter cannot confirm that its state is current.
+    #[error("this voter cannot confirm that its state is current")]
     Ended,
-    /// What it has not taken is not kept any more.
+    /// The changes that the node still needs were discarded.
     #[error("the node has fallen too far behind")]
     Behind,
 }
 
-/// See the module. Clones are the same. Somebody has to [`NodeWatches::run`] them.
+/// All watch streams of a voter, shared between clones. [`NodeWatches::run`] must be running.
 #[derive(Clone)]
 pub struct NodeWatches(Arc<Shared>);
 
 struct Shared {
     store: Arc<dyn StoreHandle>,
-    /// None while nobody follows.
+    /// `None` without subscribers.
     router: Mutex<Option<Router>>,
-    /// Held by who makes one.
+    /// Held while building the router.
     opening: futures::lock::Mutex<()>,
     reader: AtomicWaker,
     next_id: AtomicU64,
-    /// For a planted bug.
+    /// Revisions to skip, for an injected bug.
     skipped: u64,
 }
 
-/// What one node is told. Dropping it ends the session.
+/// One node's watch stream, closed on drop.
 pub struct NodeWatch {
     feeds: NodeWatches,
     id: FollowerId,
 }
 
 impl NodeWatches {
-    /// Of the store under this pipeline.
+    /// Creates the streams for a pipeline's store.
     #[must_use]
     pub fn new(pipeline: &Pipeline) -> Self {
         Self(Arc::new(Shared {
@@ -81,10 +81,10 @@ impl NodeWatches {
         }))
     }
 
-    /// For the node of this name.
+    /// Opens a stream for the named node.
     ///
     /// # Errors
-    /// The store cannot be read now.
+    /// Fails if the store cannot serve a read.
     pub async fn open(&self, node: &str, detail: NodeDetail) -> Result<NodeWatch, StoreError> {
         self.0.store.read().await?;
         let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
@@ -97,13 +97,13 @@ impl NodeWatches {
         Ok(NodeWatch { feeds: self.clone(), id })
     }
 
-    /// How many nodes follow.
+    /// Returns the number of subscribed nodes.
     #[must_use]
     pub fn followers(&self) -> usize {
         self.with(|router| router.followers()).unwrap_or_default()
     }
 
-    /// Reads the store for as long as anybody follows, and again when somebody does. Returns when the store is closed.
+    /// Reads the store whenever there are subscribers. Returns when the store is closed.
     pub async fn run<F: Future<Output = ()>>(self, sleep: impl Fn(Duration) -> F) {
         loop {
             self.until(|_| true).await;
@@ -128,7 +128,7 @@ impl NodeWatches {
         }
     }
 
-    /// Never returns. The first change after a quiet time is told at once.
+    /// Broadcasts common changes, immediately if the stream was idle. Never returns.
     async fn announce<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
             self.until(Router::has_news).await;
@@ -138,8 +138,8 @@ impl NodeWatches {
         }
     }
 
-    /// Returns when there is no router any more: nobody follows, or nobody should. A voter that is cut off from the others would keep
-    /// its nodes for as long, and never tell them anything.
+    /// Periodically confirms that the state is current, so that a partitioned voter does not keep its nodes on stale data. Returns once the
+    /// router is dropped.
     async fn confirm<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
             sleep(REMINDER).await;
@@ -148,7 +148,7 @@ impl NodeWatches {
                 return;
             }
             if let Err(error) = self.0.store.read().await {
-                tracing::warn!(%error, "this voter is in doubt; its workers are to follow another");
+                tracing::warn!(%error, "this voter cannot confirm that its state is current; disconnecting its workers");
                 return self.end();
             }
         }
@@ -162,7 +162,7 @@ impl NodeWatches {
         }
     }
 
-    /// For the reader: waits until there is a router of which this holds.
+    /// Waits in the reader task until a router exists and satisfies the predicate.
     async fn until(&self, holds: impl Fn(&Router) -> bool) {
         poll_fn(|context| {
             self.0.reader.register(context.waker());
@@ -174,14 +174,14 @@ impl NodeWatches {
         .await;
     }
 
-    /// Gives the revision to which the router has come.
+    /// Advances the router and returns its revision.
     fn catch_up(&self) -> Revision {
         let store = &*self.0.store;
         let reached = self.with(|router| router.catch_up(store, self.0.skipped));
         reached.unwrap_or_else(|| store.local().revision())
     }
 
-    /// Nothing if there is no router.
+    /// Runs `work` on the router, if there is one.
     fn with<T>(&self, work: impl FnOnce(&mut Router) -> T) -> Option<T> {
         let (done, woken, is_for_reader) = {
             let mut router = self.lock();
@@ -203,10 +203,11 @@ impl NodeWatches {
 }
 
 impl NodeWatch {
-    /// What is to be said next: at first the whole share. After `pause` without any changes, how far the store is. Safe to cancel.
+    /// Returns the next update, starting with a full snapshot. If nothing changes during `pause`, returns only the current revision.
+    /// Cancel-safe.
     ///
     /// # Errors
-    /// The session is over.
+    /// Fails once the stream is closed.
     pub async fn next(&mut self, pause: impl Future<Output = ()>) -> Result<WatchBatch, FeedError> {
         let (feeds, id) = (&self.feeds, self.id);
         let news = poll_fn(|context| {
@@ -229,7 +230,7 @@ impl Drop for NodeWatch {
     }
 }
 
-/// The one walk over all pods. There may be hundreds of thousands, so others have their turn meanwhile.
+/// Builds the router with one scan of all pods. Yields periodically, since there may be hundreds of thousands.
 async fn first_router(view: View) -> Router {
     let (mut router, nothing) = (Router::new(view), View::default());
     for (count, key) in router.first_keys().iter().enumerate() {

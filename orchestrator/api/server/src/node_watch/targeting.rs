@@ -1,4 +1,4 @@
-//! Objects that go to the nodes that they name. A further kind of them is a row of [`KINDS`].
+//! Routing of objects to the nodes that they are assigned to. To add a kind, extend [`KINDS`].
 
 use std::sync::LazyLock;
 
@@ -19,27 +19,27 @@ static PREFIXES: LazyLock<[(String, NodeTarget); 3]> = LazyLock::new(|| {
     KINDS.map(|(resource, address)| (ObjectKey::prefix(&resource, None), address))
 });
 
-/// Where an object names its nodes.
+/// The field that assigns an object to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeTarget {
-    /// One, in `spec.nodeName`.
+    /// One node, in `spec.nodeName`.
     NodeName,
-    /// One for each of `spec.copies`.
+    /// One node per replica in `spec.copies`.
     Copies,
 }
 
 impl NodeTarget {
-    /// Of the object under this key, if it has one.
+    /// Returns the assignment field for a store key, if its kind has one.
     pub(super) fn of(key: &str) -> Option<Self> {
         PREFIXES.iter().find(|(prefix, _)| key.starts_with(prefix)).map(|(_, address)| *address)
     }
 
-    /// Of the keys of all that have one.
+    /// Returns the store key prefixes of all node-assigned kinds.
     pub(super) fn prefixes() -> impl Iterator<Item = &'static str> {
         PREFIXES.iter().map(|(prefix, _)| prefix.as_str())
     }
 
-    /// The nodes that an object names. Every change of every pod comes by here, so a pod is not decoded.
+    /// Returns an object's nodes. Avoids decoding pods, since this runs on every pod change.
     pub(super) fn nodes(self, record: &Record) -> Vec<String> {
         let spec = spec(record);
         match self {
@@ -56,7 +56,7 @@ impl NodeTarget {
     }
 }
 
-/// An object's spec as it is written; empty if it has none.
+/// Returns the raw JSON of an object's spec, or an empty string.
 pub(super) fn spec(record: &Record) -> &str {
     str::from_utf8(&record.value).ok().and_then(|text| field(text, "spec")).unwrap_or_default()
 }

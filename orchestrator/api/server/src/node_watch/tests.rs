@@ -21,7 +21,7 @@ use crate::pipeline::Config;
 
 mod routing;
 
-/// A store, its feeds, and the node `n1`.
+/// A store, its watch streams, and the node `n1`.
 struct Cluster {
     store: EphemeralStore,
     is_cut_off: Arc<AtomicBool>,
@@ -31,7 +31,7 @@ struct Cluster {
     transactions: u128,
 }
 
-/// A feed, and what its node makes of it.
+/// A watch stream and the node's cache.
 struct Node {
     feed: NodeWatch,
     intake: CacheWriter,
@@ -51,7 +51,7 @@ impl Node {
         }
     }
 
-    /// Is told all that there is to be told.
+    /// Receives the pending update.
     fn listen(&mut self) -> WatchBatch {
         let telling = self.feed.next(ready(())).now_or_never().expect("at once").expect("news");
         self.take(&telling);
@@ -104,20 +104,20 @@ impl Cluster {
         names.map(|key| key.name).collect()
     }
 
-    /// A node that begins now, with a voter that has not been followed before.
+    /// Subscribes a node to a fresh set of streams.
     fn fresh(&self, name: &str, detail: NodeDetail) -> Node {
         let mut node = Node::new(&NodeWatches::new(&self.pipeline), name, detail);
         node.listen();
         node
     }
 
-    /// What the node holds is what a new one would be sent.
+    /// Asserts that the node's cache equals a fresh snapshot.
     fn check(&self) {
         assert_eq!(self.node.values(), self.fresh("n1", NodeDetail::Digests).values());
     }
 }
 
-/// A voter that can be cut off from the others: then it knows what it has, and cannot find out what is new.
+/// A voter that can be partitioned. It then serves only local reads.
 struct Voter(EphemeralStore, Arc<AtomicBool>);
 
 impl StoreHandle for Voter {
@@ -177,7 +177,7 @@ fn pod(node: &str, secret: &str) -> Value {
 }
 
 #[test]
-fn a_node_follows_its_own_pods_and_what_they_refer_to() {
+fn node_receives_its_pods_and_their_references() {
     let mut cluster = Cluster::new();
     cluster.put(resources::SECRETS, "mine", &json!({}));
     cluster.put(resources::SECRETS, "other", &json!({}));
@@ -192,7 +192,7 @@ fn a_node_follows_its_own_pods_and_what_they_refer_to() {
 }
 
 #[test]
-fn what_the_last_pod_referred_to_goes_with_it() {
+fn reference_is_dropped_with_its_last_pod() {
     let mut cluster = Cluster::new();
     cluster.put(resources::SECRETS, "shared", &json!({}));
     cluster.put(resources::PODS, "a", &pod("n1", "shared"));
@@ -203,7 +203,7 @@ fn what_the_last_pod_referred_to_goes_with_it() {
     cluster.delete(resources::PODS, "b");
     cluster.send();
     assert!(cluster.held(&resources::SECRETS).is_empty());
-    // And is not sent when it changes.
+    // Later changes to the Secret are not sent either.
     cluster.put(resources::SECRETS, "shared", &json!({"data": {}}));
     cluster.send();
     assert!(cluster.held(&resources::SECRETS).is_empty());
@@ -211,7 +211,7 @@ fn what_the_last_pod_referred_to_goes_with_it() {
 }
 
 #[test]
-fn a_reference_that_appears_later_is_followed() {
+fn reference_created_later_is_delivered() {
     let mut cluster = Cluster::new();
     cluster.put(resources::PODS, "a", &pod("n1", "late"));
     cluster.send();
@@ -225,7 +225,7 @@ fn a_reference_that_appears_later_is_followed() {
 }
 
 #[test]
-fn a_claim_brings_its_volume_while_both_name_each_other() {
+fn pvc_includes_its_volume_only_while_mutually_bound() {
     let mut cluster = Cluster::new();
     let (claims, volumes) = (resources::PERSISTENT_VOLUME_CLAIMS, resources::PERSISTENT_VOLUMES);
     let volume = |uid: &str| {
@@ -258,7 +258,7 @@ fn a_claim_brings_its_volume_while_both_name_each_other() {
 }
 
 #[test]
-fn a_node_has_its_own_allotments_and_no_others() {
+fn node_receives_only_its_own_allotments() {
     let mut cluster = Cluster::new();
     let on = |node: &str| json!({"spec": {"nodeName": node}});
     for (name, node) in [("own", "n1"), ("other", "n2"), ("moved", "n1"), ("moved", "n2")] {
@@ -270,7 +270,7 @@ fn a_node_has_its_own_allotments_and_no_others() {
 }
 
 #[test]
-fn a_node_has_the_certificates_that_it_serves_and_no_other_secret() {
+fn node_receives_served_tls_secrets_and_no_others() {
     let mut cluster = Cluster::new();
     let ingress = |class: &str, secrets: &[&str]| {
         let tls: Value = secrets.iter().map(|name| json!({"secretName": name})).collect();
@@ -301,7 +301,7 @@ fn a_node_has_the_certificates_that_it_serves_and_no_other_secret() {
 }
 
 #[test]
-fn a_certificate_that_a_pod_names_too_stays_while_either_reason_does() {
+fn tls_secret_stays_while_a_pod_or_route_references_it() {
     let mut cluster = Cluster::new();
     serve_certificate(&mut cluster, Some("both"));
     cluster.put(resources::SECRETS, "both", &json!({"type": "kubernetes.io/tls"}));
@@ -331,7 +331,7 @@ fn serve_certificate(cluster: &mut Cluster, secret: Option<&str>) {
 }
 
 #[test]
-fn a_node_has_the_replicated_volumes_of_which_it_has_a_copy() {
+fn node_receives_replicated_volumes_that_it_hosts() {
     let mut cluster = Cluster::new();
     let on =
         |nodes: [&str; 2]| json!({"spec": {"copies": nodes.map(|it| json!({"nodeName": it}))}});
@@ -345,7 +345,7 @@ fn a_node_has_the_replicated_volumes_of_which_it_has_a_copy() {
 }
 
 #[test]
-fn lenders_are_ready_and_come_after_the_asker() {
+fn image_peers_are_ready_and_follow_the_requester_by_name() {
     let mut cluster = Cluster::new();
     let nodes = [
         ("n1", "a", "True"),

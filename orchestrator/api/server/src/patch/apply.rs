@@ -1,8 +1,8 @@
-//! Server-side apply: an object becomes what somebody says of it, as far as nobody else says otherwise.
+//! Server-side apply (SSA).
 //!
 //! ```text
-//!   what is said ─► merged into the object ─► less what they said before and nobody owns ─► who else owned what changed?
-//!                                                                                nobody, or `force` ◄─┘└─► conflicts
+//!   applied configuration ─► merge into the live object ─► prune previously applied, now unowned fields
+//!                         ─► changed fields that other managers own are conflicts, unless `force` is set
 //! ```
 
 use podium_types::resource::ResourceDefinition;
@@ -16,25 +16,25 @@ use super::field_set::serialize::{ManagerOperation, tell};
 use super::managers::{Entry, FieldManager, Managers};
 use super::merge::{merge, prune};
 
-/// What `kubectl apply` without `--server-side` notes in objects: what it has said last.
+/// Annotation in which client-side `kubectl apply` stores its last configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// The manager that goes over from the one way to the other.
+/// The field manager that can migrate from client-side to server-side apply.
 const KUBECTL: &str = "kubectl";
-/// Who owns what was there before anything was noted.
+/// The manager assigned to fields that predate ownership tracking.
 const BEFORE_FIRST: &str = "before-first-apply";
 
-/// What somebody says of an object.
+/// An apply request.
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyRequest<'a> {
-    /// Who.
+    /// The field manager.
     pub author: FieldManager<'a>,
-    /// The object, as far as they care for it.
+    /// The applied configuration (a partial object).
     pub said: &'a Value,
-    /// Whether they take what others own.
+    /// Whether to take ownership of conflicting fields.
     pub force: bool,
 }
 
-/// Fields that others own and want otherwise.
+/// A field that another manager owns with a different value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
     /// `"m1"`, `"m1" using v1`.
@@ -43,10 +43,10 @@ pub struct Conflict {
     pub field: String,
 }
 
-/// What the object becomes, and who owns what of it then. All objects are in their stored form.
+/// Returns the applied object and its new managers. All objects are in storage version.
 ///
 /// # Errors
-/// The conflicts, if there are any and they are not to be forced.
+/// Returns the conflicts, unless the apply is forced.
 pub fn apply(
     definition: &ResourceDefinition,
     live: &Value,
@@ -58,7 +58,7 @@ pub fn apply(
     let managers = before.as_ref().unwrap_or(managers);
     let (mut applied, managers) = match put(kind, live, managers, saying, &FieldSet::default()) {
         Err(_) if saying.author.name == KUBECTL => {
-            // What it has said in the other way, and is still so, is its own.
+            // kubectl owns the unchanged fields of its last client-side apply.
             let own = last_applied(kind, live).unwrap_or_default();
             put(kind, live, managers, saying, &own)?
         }
@@ -76,7 +76,7 @@ pub fn apply(
     Ok((applied, managers))
 }
 
-/// Who owns what of an object that is made by being applied.
+/// Returns the managers of an object created by apply.
 #[must_use]
 pub fn owner_of_new(
     definition: &ResourceDefinition,
@@ -87,7 +87,7 @@ pub fn owner_of_new(
     Managers(vec![entry].into_iter().filter(|entry| !entry.fields.is_empty()).collect())
 }
 
-/// Of an object about which nothing was noted, all that is there belongs to nobody in particular.
+/// Assigns all fields of an untracked object to a placeholder manager.
 fn before_first(
     definition: &ResourceDefinition,
     live: &Value,
@@ -100,13 +100,13 @@ fn before_first(
     Managers(vec![Entry::new(&author, false, FieldSet::of_told(&told))])
 }
 
-/// What somebody owns who says this. An object in memory has no error.
+/// Returns the field set of an applied configuration. Traversing an in-memory value cannot fail.
 fn fields_of(kind: &Kind, said: &Value) -> FieldSet {
     let told = tell(kind, false, ManagerOperation::Said, said);
     told.map(|told| FieldSet::of_told(&told.main)).unwrap_or_default()
 }
 
-/// The same, where conflicts about the fields in `own` are none.
+/// Applies a configuration, ignoring conflicts on the fields in `own`.
 fn put(
     kind: &Kind,
     live: &Value,
@@ -124,10 +124,10 @@ fn put(
     if let Some(last) = &last {
         let mut owned = fields.clone();
         managers.0.iter().for_each(|entry| owned.unite(&entry.fields));
-        // Metadata that nobody owns is still the object's.
+        // Keep `metadata` even if no manager owns it.
         owned.put("f:metadata".to_owned(), FieldSet::this());
         prune(place, &mut applied, &last.fields, &owned);
-        // What is said to be empty has gone with what it held.
+        // Pruning also removed containers that were applied as empty, so merge again.
         applied = merge(place, &applied, said);
     }
 
@@ -154,7 +154,7 @@ fn put(
     Ok((applied, managers))
 }
 
-/// The fields that kubectl has applied from its side, as far as they are still as it said.
+/// Returns the fields of the last client-side apply that are still unchanged.
 fn last_applied(kind: &Kind, live: &Value) -> Option<FieldSet> {
     let text = object::annotation(live, LAST_APPLIED)?;
     let said: Value = serde_json::from_str(text).ok()?;

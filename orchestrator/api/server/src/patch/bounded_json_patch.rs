@@ -1,24 +1,25 @@
-//! A JSON patch, applied step by step: a few copies of all would fill the memory, and a few moves the stack.
+//! JSON Patch (RFC 6902) with per-operation limits. Otherwise a few `copy` operations could exhaust memory, and a few `move` operations the
+//! stack.
 
 use json_patch::{AddOperation, Patch, PatchOperation};
 use serde_json::Value;
 
-/// As in Kubernetes.
+/// Maximum number of operations, as in Kubernetes.
 const MOST_STEPS: usize = 10_000;
-/// What may be copied and moved: more than a whole object, as [`measure`] counts.
+/// Limit on copied and moved bytes. Larger than a full object as counted by [`measure`].
 const CARRIED_BYTES: usize = 8 * 1024 * 1024;
-/// What is stored can be read again, also inside of a list: 128 levels are.
+/// Depth limit. Stored objects must stay within the parser's 128 levels, even inside a list.
 const MOST_LEVELS: usize = 100;
 
-/// What a `test` means that fails.
+/// Handling of a failed `test` operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailedTest {
     IsAnError,
-    /// As in the patches of policies.
+    /// Skips the patch, as admission policies do.
     ChangesNothing,
 }
 
-/// What a patch makes of an object; the error goes on a sentence that begins with the patch.
+/// Applies a patch. The error completes a sentence that starts with "the patch".
 pub(crate) fn apply(
     before: &Value,
     patch: Patch,
@@ -58,8 +59,8 @@ pub(crate) fn apply(
     Ok(object)
 }
 
-/// For Kubernetes a field that is not there is null: it can be replaced, which webhooks rely on, and tested, as `kube` does before
-/// it adds the first finalizer. Gives nothing for a step that is done by that.
+/// Treats a missing field as null, as Kubernetes does. Webhooks rely on replacing one, and `kube` tests one before adding the first
+/// finalizer. Returns `None` if the operation is already satisfied.
 fn lenient(step: PatchOperation, object: &Value) -> Option<PatchOperation> {
     let is_absent = |path: &str| {
         let above = path.rsplit_once('/').and_then(|(above, _)| object.pointer(above));
@@ -74,7 +75,7 @@ fn lenient(step: PatchOperation, object: &Value) -> Option<PatchOperation> {
     }
 }
 
-/// About how much memory a value takes, and how many levels it has.
+/// Returns a value's approximate memory size and depth.
 fn measure(value: &Value) -> (usize, usize) {
     let with = |(bytes, levels): (usize, usize), (name, part): (usize, &Value)| {
         let (more, below) = measure(part);
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_not_there_is_replaced_and_an_item_is_not() {
+    fn replace_accepts_a_missing_field_but_not_a_missing_item() {
         let replace =
             |path: &str| patched(vec![json!({"op": "replace", "path": path, "value": 2})]);
         assert_eq!(replace("/a/c"), Ok(json!({"a": {"b": [1], "c": 2}})));
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_not_there_is_null_to_a_test() {
+    fn test_treats_a_missing_field_as_null() {
         let holds = |path: &str, value| {
             patched(vec![json!({"op": "test", "path": path, "value": value})]).is_ok()
         };
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_patch_makes_nothing_huge_or_deep() {
+    fn small_patch_cannot_create_a_huge_or_deep_object() {
         let doubling =
             (0..64).map(|it| json!({"op": "copy", "from": "/a", "path": format!("/a/{it}")}));
         let burying = [

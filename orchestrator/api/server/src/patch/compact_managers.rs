@@ -1,11 +1,11 @@
-//! Managers in brief.
+//! Compact storage form of `metadata.managedFields`.
 //!
-//! Most objects are written by one program, and their status by another: pods, ReplicaSets, slices, and whatever is made once. Told in
-//! full, their managers take half as much room again as they do themselves, in the memory of every voter. So where an entry owns all
-//! that there is of its part, only its name is stored, and its fields are told when the object is read. What is left out is what follows:
-//! the operation (Update), the version (the stored one), and the time if it is that of the creation.
+//! Most objects (pods, ReplicaSets, EndpointSlices, write-once objects) have one manager for the object and one for its status. Full
+//! entries would add half of the object's size to every voter's memory. So an entry that owns its entire subresource stores only its name,
+//! and its fields are computed on read. The operation (Update), the version (the storage version) and a time equal to the creation time are
+//! implied.
 //!
-//! Either all entries of an object are brief, or none is.
+//! An object's entries are either all compact or all full.
 
 use std::borrow::Cow;
 
@@ -18,12 +18,12 @@ use super::field_set::FieldSet;
 use super::field_set::serialize::{ManagerOperation, SerializedFields, tell};
 use super::managers::{Entry, FieldManager, Managers};
 
-/// How the list begins if its entries are brief; others begin with their version.
+/// Prefix of a serialized compact list. Full entries start with their API version.
 pub(crate) const BEGINNING: &[u8] = br#"[{"manager":"#;
 
 const STATUS: &str = "status";
 
-/// An entry whose fields are all of its part.
+/// A compact entry, which owns all fields of its subresource.
 #[derive(Deserialize)]
 struct CompactEntry<'a> {
     #[serde(borrow)]
@@ -34,21 +34,21 @@ struct CompactEntry<'a> {
     time: Cow<'a, str>,
 }
 
-/// The entries of an object that was made by one program.
+/// Returns the compact entries of an object with a single manager.
 #[must_use]
 pub(crate) fn made_by(manager: &str) -> Value {
     json!([{"manager": manager}])
 }
 
-/// Whether these entries are brief.
+/// Returns true if the entries are compact.
 fn is_brief(entries: &Value) -> bool {
     entries
         .get(0)
         .is_some_and(|entry| entry.get("manager").is_some() && entry.get("operation").is_none())
 }
 
-/// The entries of an object behind a change by somebody to whom the part belongs already, or now; `None` if it takes more than a
-/// glance to tell. What a program of the cluster itself writes costs no more than this.
+/// Fast path for an update by the current or first owner of a subresource, which covers the cluster's own writes. Returns the new entries,
+/// or `None` if a full comparison is needed.
 pub(crate) fn touched(
     entries: &Value,
     author: &FieldManager<'_>,
@@ -74,7 +74,7 @@ pub(crate) fn touched(
     Some(list.into())
 }
 
-/// Who owns what of a stored object.
+/// Returns the field managers of a stored object.
 #[must_use]
 pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
     let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
@@ -94,7 +94,7 @@ pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers 
     Managers(entries.as_array().into_iter().flatten().filter_map(entry).collect())
 }
 
-/// What is to stand in an object as `metadata.managedFields`: in brief, if that says it all.
+/// Returns the `metadata.managedFields` to store, compact if that is lossless.
 #[must_use]
 pub(crate) fn noted(
     definition: &ResourceDefinition,
@@ -130,7 +130,7 @@ pub(crate) fn noted(
     Some(entries.into_iter().map(brief).collect())
 }
 
-/// The entries of a new object: `asked` is what its author has written, `object` what the server has made of it.
+/// Returns the entries of a new object. `asked` is the submitted object and `object` the server's result.
 #[must_use]
 pub(crate) fn noted_of_new(
     definition: &ResourceDefinition,
@@ -150,7 +150,7 @@ pub(crate) fn noted_of_new(
     Managers(vec![entry]).to_json(kind.api_version())
 }
 
-/// Brief entries in full, as text: for the object in `bytes`, of this kind, made at that time.
+/// Expands compact entries to full JSON for the serialized object in `bytes`.
 pub(crate) fn in_full(
     kind: &Kind,
     apart: bool,

@@ -1,4 +1,4 @@
-//! What a write has changed, as sets of fields.
+//! Object diff as field sets, for managed fields tracking.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::field_set::serialize::NOBODYS;
 /// The differences of two objects of a kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// What is new or another.
+    /// Added or modified fields.
     pub(super) written: FieldSet,
-    /// What is gone, with all that was below it.
+    /// Removed fields, including their descendants.
     pub(super) gone: FieldSet,
 }
 
-/// Whether two objects differ in anything that belongs to somebody.
+/// Returns true if two objects differ in any ownable field.
 pub(crate) fn differ(old: &Value, new: &Value) -> bool {
     let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old != new };
     let same = |old: &Map<String, Value>, new: &Map<String, Value>, except: &[&str]| {
@@ -33,7 +33,7 @@ pub(crate) fn differ(old: &Value, new: &Value) -> bool {
 }
 
 impl Changes {
-    /// Compares an object with what has become of it. What belongs to nobody is left out.
+    /// Diffs two versions of an object, ignoring fields that cannot be owned.
     pub(super) fn of(kind: &Kind, old: &Value, new: &Value) -> Self {
         let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else {
             return Self::default();
@@ -102,7 +102,7 @@ impl Changes {
         };
         let ours = |name: &str| !except.contains(&name);
         for (name, value) in new.iter().filter(|(name, _)| ours(name)) {
-            // What this version does not know belongs to nobody.
+            // Fields unknown to this release have no owner.
             let Some(place) = below(name) else { continue };
             let mut changes = Self::default();
             match old.get(name) {
@@ -129,7 +129,7 @@ impl Changes {
             let mut changes = Self::default();
             match (old.get(step).map(Vec::as_slice), &items[..]) {
                 (Some([old]), [new]) => changes.compare(place, old, new),
-                // Items that cannot be told apart are one.
+                // Items with duplicate keys are treated as one.
                 (Some(old), new) if old != new => changes.written = FieldSet::this(),
                 (Some(_), _) => {}
                 (None, [new, ..]) => changes.written = FieldSet::of_value(place, true, new),

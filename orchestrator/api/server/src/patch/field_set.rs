@@ -1,8 +1,7 @@
-//! Sets of fields of an object, as `metadata.managedFields` tells them: FieldsV1.
+//! Field sets in the FieldsV1 format of `metadata.managedFields`.
 //!
-//! A set is a tree. A step leads to a field (`f:spec`), to the item of a list that has these keys (`k:{"name":"c"}`), or to a
-//! value of a set (`v:"a"`). A place is in the set by itself; what is below it is in it only if it is named too. FieldsV1 is the
-//! same tree in JSON: `{}` is a place without anything below, and `.` stands for a place that has something below.
+//! A set is a trie of path elements: a field (`f:spec`), a keyed list item (`k:{"name":"c"}`) or a set value (`v:"a"`). A member's children
+//! are members only if listed too. In JSON, `{}` is a member without children, and `.` marks a member that has children.
 
 pub(super) mod path_element;
 pub(super) mod serialize;
@@ -15,41 +14,40 @@ use podium_types::schema::Cursor;
 use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// See the module.
+/// A set of field paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// Whether this place is in the set.
+    /// Whether this node is a member.
     own: bool,
-    /// By step. None of them is empty.
+    /// Children by path element. None is empty.
     below: BTreeMap<String, FieldSet>,
 }
 
-/// A set without anything in it.
+/// The empty set.
 pub(super) static NONE: FieldSet = FieldSet { own: false, below: BTreeMap::new() };
 
 impl FieldSet {
-    /// Only this place.
+    /// Returns the set that contains only this node.
     pub(super) fn this() -> Self {
         Self { own: true, below: BTreeMap::new() }
     }
 
-    /// Whether nothing is in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.own && self.below.is_empty()
     }
 
-    /// Whether the place itself is in it.
+    /// Returns true if this node is a member.
     pub(super) fn has_this(&self) -> bool {
         self.own
     }
 
-    /// What is in it behind a step.
+    /// Returns the subset under a path element.
     pub(super) fn behind(&self, step: &str) -> &Self {
         self.below.get(step).unwrap_or(&NONE)
     }
 
-    /// Adds what is behind a step.
+    /// Adds a subset under a path element.
     pub(super) fn put(&mut self, step: String, fields: Self) {
         if fields.is_empty() {
             return;
@@ -62,7 +60,7 @@ impl FieldSet {
         }
     }
 
-    /// Adds all of another set.
+    /// Set union, in place.
     pub fn unite(&mut self, other: &Self) {
         self.own |= other.own;
         for (step, fields) in &other.below {
@@ -73,7 +71,7 @@ impl FieldSet {
         }
     }
 
-    /// Takes out what is in another set.
+    /// Set difference, in place.
     pub fn subtract(&mut self, other: &Self) {
         self.own &= !other.own;
         self.below.retain(|step, fields| {
@@ -84,7 +82,7 @@ impl FieldSet {
         });
     }
 
-    /// Takes out places that are gone, and all that was below them.
+    /// Removes the given paths and all their descendants.
     pub(super) fn forget(&mut self, gone: &Self) {
         self.below.retain(|step, fields| match gone.below.get(step) {
             Some(gone) if gone.own => false,
@@ -96,7 +94,7 @@ impl FieldSet {
         });
     }
 
-    /// What is in both sets.
+    /// Returns the intersection.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         let both = |(step, fields): (&String, &Self)| {
@@ -106,7 +104,7 @@ impl FieldSet {
         Self { own: self.own && other.own, below: self.below.iter().filter_map(both).collect() }
     }
 
-    /// Every place in it, as people are told: `.spec.containers[name="c"].image`.
+    /// Returns all paths in display form, such as `.spec.containers[name="c"].image`.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
@@ -123,7 +121,7 @@ impl FieldSet {
         }
     }
 
-    /// FieldsV1.
+    /// Serializes to FieldsV1.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut map = Map::new();
@@ -134,24 +132,24 @@ impl FieldSet {
         Value::Object(map)
     }
 
-    /// Reads FieldsV1; `None` if it is none.
+    /// Parses FieldsV1. Returns `None` if it is malformed.
     #[must_use]
     pub fn from_json(fields: &Value) -> Option<Self> {
         Self::deserialize(fields).ok().map(Self::of_root)
     }
 
-    /// Those of an object, as they were told here.
+    /// Parses an object's FieldsV1 text that this crate generated.
     pub(super) fn of_told(text: &str) -> Self {
         serde_json::from_str(text).map(Self::of_root).unwrap_or_default()
     }
 
-    /// Those of a value that is written to a place, in a list or a map (`entry`) or another object.
+    /// Returns the fields of a written value. `entry` is true inside a list or map.
     pub(super) fn of_value(place: Cursor<'_>, entry: bool, value: &Value) -> Self {
         let told = serialize::tell_value(place, entry, value);
         told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
-    /// The object itself is never in a set: `{}` as a whole is nothing.
+    /// The root is never a member, so a top-level `{}` is the empty set.
     fn of_root(self) -> Self {
         Self { own: false, ..self }
     }
@@ -180,8 +178,9 @@ impl<'de> Visitor<'de> for Tree {
                 fields.own = true;
                 continue;
             }
-            let step = path_element::read(text)
-                .ok_or_else(|| A::Error::custom("a step is none of f:, k:, v: and i:"))?;
+            let step = path_element::read(text).ok_or_else(|| {
+                A::Error::custom("a path element must start with f:, k:, v: or i:")
+            })?;
             fields.put(step, map.next_value()?);
         }
         fields.own |= fields.below.is_empty();
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_the_same_in_json_and_says_its_places() {
+    fn field_set_round_trips_and_lists_its_paths() {
         let text = json!({
             "f:metadata": {"f:labels": {".": {}, "f:a/b": {}}, "f:finalizers": {"v:\"x\"": {}}},
             "f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {".": {}, "f:port": {}}}},
@@ -226,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_takes_along_what_was_below() {
+    fn removing_a_path_removes_its_descendants() {
         let mut set = fields(&json!({"f:a": {"f:b": {"f:c": {}}, "f:d": {}}, "f:e": {}}));
         set.forget(&fields(&json!({"f:a": {"f:b": {}}, "f:e": {"f:x": {}}})));
         assert_eq!(set.to_json(), json!({"f:a": {"f:d": {}}, "f:e": {}}));
     }
 
-    /// Sets of a few places, so that they meet.
+    /// Generates sets over few paths, so that they overlap.
     fn some() -> impl Strategy<Value = FieldSet> {
         let places = prop::collection::vec(prop::collection::vec("[ab]", 1..4), 0..6);
         places.prop_map(|places| {

@@ -1,10 +1,9 @@
-//! Who owns which fields of an object: `metadata.managedFields`.
+//! Field ownership tracking (`metadata.managedFields`).
 //!
-//! A manager is a program, by the name that it gives itself. What it has applied is an entry of its own beside what it has written
-//! otherwise, and so is what it has done to a part of the object (`status`, `scale`). Who writes a field takes it from all others; who
-//! applies one as it is already shares it. An entry that owns nothing any more is gone.
+//! A field manager is a client-chosen name. It has separate entries for Apply and Update, and for each subresource (`status`, `scale`).
+//! Writing a field takes it from all other managers; applying its current value shares it. Empty entries are removed.
 //!
-//! All entries are of the version in which the object is stored.
+//! All entries use the storage version.
 
 use podium_types::Kind;
 use serde_json::{Value, json};
@@ -12,25 +11,25 @@ use serde_json::{Value, json};
 use super::compare::Changes;
 use super::field_set::FieldSet;
 
-/// More entries of writers than this are not kept; the oldest become one. Who applies always keeps their own.
+/// Maximum number of Update entries; the oldest are merged into one. Apply entries are never merged.
 const MOST_WRITERS: usize = 10;
-/// What that one is called.
+/// The manager name of the merged entry.
 const ANCIENT: &str = "ancient-changes";
 const APPLY: &str = "Apply";
 const UPDATE: &str = "Update";
 
-/// Who does something to an object, and when.
+/// The manager, subresource and time of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FieldManager<'a> {
-    /// What the program calls itself.
+    /// The field manager name.
     pub name: &'a str,
-    /// To which part of the object: `status`; empty for the object itself.
+    /// The subresource, such as `status`. Empty for the main resource.
     pub part: &'a str,
-    /// As in the metadata of objects.
+    /// Timestamp in metadata format.
     pub time: &'a str,
 }
 
-/// What somebody owns.
+/// One managed fields entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) manager: String,
@@ -55,7 +54,7 @@ impl Entry {
         self.applies == applies && self.manager == author.name && self.part == author.part
     }
 
-    /// Fields of a version that is not stored any more cannot be found again, and are none.
+    /// Parses an entry. Fields of a former storage version cannot be mapped and are dropped.
     fn read(api_version: &str, entry: &Value) -> Option<Self> {
         let text = |field: &str| entry.get(field).and_then(Value::as_str).unwrap_or_default();
         let applies = match text("operation") {
@@ -91,7 +90,7 @@ impl Entry {
         entry
     }
 
-    /// For people: `"m1"`, or `"m1" with subresource "status" using v1` for what was written without being applied.
+    /// Formats the manager for messages: `"m1"`, or `"m1" with subresource "status" using v1` for an Update.
     pub(super) fn shown(&self, api_version: &str) -> String {
         let part = match self.part.as_str() {
             "" => String::new(),
@@ -102,12 +101,12 @@ impl Entry {
     }
 }
 
-/// All who own anything of an object.
+/// All managed fields entries of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Managers(pub(super) Vec<Entry>);
 
 impl Managers {
-    /// Reads `metadata.managedFields`; `None` if it makes no sense.
+    /// Parses `metadata.managedFields`. Returns `None` if it is malformed.
     #[must_use]
     pub fn read(api_version: &str, entries: &Value) -> Option<Self> {
         let entries = entries.as_array()?.iter().map(|entry| Entry::read(api_version, entry));
@@ -116,7 +115,7 @@ impl Managers {
         Some(Self(entries))
     }
 
-    /// `metadata.managedFields`: who applies first, then by time; `None` if there is nobody.
+    /// Serializes the entries, Apply first and then by time. Returns `None` if there are none.
     #[must_use]
     pub fn to_json(&self, api_version: &str) -> Option<Value> {
         let mut entries: Vec<&Entry> = self.0.iter().collect();
@@ -125,13 +124,12 @@ impl Managers {
         (!entries.is_empty()).then(|| entries.into())
     }
 
-    /// Whether nobody owns anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Notes what somebody has made of an object of a kind. Gives whether they have changed anything.
+    /// Records an update. Returns true if it changed anything.
     pub fn note(
         &mut self,
         kind: &Kind,
@@ -145,7 +143,7 @@ impl Managers {
         changed
     }
 
-    /// What somebody has written is theirs, and nobody else's any more.
+    /// Makes the author the sole owner of the written fields.
     fn write(&mut self, author: &FieldManager<'_>, changes: Changes) {
         self.take(&changes);
         if !changes.written.is_empty() {
@@ -160,7 +158,7 @@ impl Managers {
         self.forget_ancient();
     }
 
-    /// Takes what was written or is gone from all of them.
+    /// Removes written and deleted fields from all entries.
     pub(super) fn take(&mut self, changes: &Changes) {
         for entry in &mut self.0 {
             entry.fields.subtract(&changes.written);
@@ -169,7 +167,7 @@ impl Managers {
         self.0.retain(|entry| !entry.fields.is_empty());
     }
 
-    /// Takes out what somebody has applied.
+    /// Removes and returns the author's Apply entry.
     pub(super) fn applied_by(&mut self, author: &FieldManager<'_>) -> Option<Entry> {
         let place = self.0.iter().position(|entry| entry.is_of(author, true))?;
         Some(self.0.remove(place))
@@ -207,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn many_writers_are_remembered_as_one() {
+    fn oldest_update_entries_are_merged() {
         let mut managers = Managers::default();
         for number in 0..30 {
             let (name, time) = (format!("w{number}"), format!("2026-11-21T10:00:{number:02}Z"));
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_make_no_sense_are_none() {
+    fn malformed_entries_are_rejected() {
         let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
             "fieldsV1": {"f:data": {"f:a": {}}}, "time": "2026-11-21T10:00:00Z"});
         let read = |entry: &serde_json::Value| Managers::read("v1", &json!([entry]));

@@ -1,4 +1,4 @@
-//! What becomes of an object by applying another: what is said is put into it, and what is said no more and nobody owns goes.
+//! Structured merge and pruning for server-side apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::field_set::{FieldSet, path_element};
 
-/// The value with what is said of it. Objects and maps are merged, and lists whose parts have owners; all else is replaced.
+/// Merges an applied value into a live one. Structs, maps and non-atomic lists are merged; everything else is replaced.
 pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
     match (place.parts(), live, said) {
         (
@@ -41,7 +41,7 @@ pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
     }
 }
 
-/// An object with what a policy says of it. A policy knows too little of an object to replace a list or map that has no parts.
+/// Merges an admission policy's ApplyConfiguration. Policies know too little about an object to replace atomic lists or maps.
 pub(crate) fn added(kind: &Kind, live: &Value, said: &Value) -> Result<Value, String> {
     let root = Cursor::root(&kind.schema);
     if let Some(way) = find_replaced(root, live, said) {
@@ -74,8 +74,7 @@ fn find_replaced(place: Cursor<'_>, live: &Value, said: &Value) -> Option<String
     }
 }
 
-/// The items of two lists: what is said in its own order, and the others in theirs, each before the next item of both lists that it
-/// stood before.
+/// Merges two lists. Applied items keep their order. Each other item stays before the next shared item that it preceded.
 fn woven(
     live: &[Value],
     said: &[Value],
@@ -89,7 +88,7 @@ fn woven(
     }
     let all_said: BTreeSet<&String> = said_steps.iter().collect();
     let is_said = |item: &Value| all_said.contains(&step(item));
-    // For each that is said, where the first from it on stood that both have.
+    // For each applied item, the live index of the first shared item at or after it.
     let mut ends = vec![live.len(); said.len() + 1];
     for (index, step) in said_steps.iter().enumerate().rev() {
         ends[index] = places.get(step).copied().unwrap_or(ends[index + 1]);
@@ -109,8 +108,8 @@ fn woven(
     woven
 }
 
-/// Takes out of a value what is in `last` and in no set of those who own something now (`owned`). Who owns a field of an object owns
-/// that there is the object; an item of a list goes with all that is in it, unless somebody owns the item. What is empty then goes too.
+/// Removes fields that are in `last` but not in `owned`, and containers that become empty. Owning a field keeps its parent struct. A list
+/// item is removed entirely unless the item itself is owned.
 pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &FieldSet, owned: &FieldSet) {
     let parts = place.parts();
     match (parts, value) {
@@ -137,7 +136,7 @@ pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &FieldSet, owned
     }
 }
 
-/// Prunes a value; gives whether anything is left of it.
+/// Prunes a value and returns whether anything remains.
 fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &FieldSet) -> bool {
     let Some(place) = place.filter(|_| !last.is_empty()) else { return true };
     let is_empty = |value: &Value| match value {
@@ -150,7 +149,7 @@ fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &
     was_empty || !is_empty(value)
 }
 
-/// Items of a list with owners of their own that cannot be told apart, if there are any: nobody can say whose they are.
+/// Reports duplicate keys in a non-atomic list, which would make ownership ambiguous.
 pub(crate) fn duplicate(kind: &Kind, said: &Value) -> Option<String> {
     find_duplicate(Cursor::root(&kind.schema), said, "")
 }

@@ -1,14 +1,13 @@
-//! Strategic merge patches.
+//! Strategic merge patch.
 //!
-//! Objects are merged field by field, and a null takes a field away. Lists are replaced, unless the schema gives them a merge
-//! key (their items are merged one by one) or makes them sets. Directives, which are fields of the patch:
+//! Objects are merged field by field, and null deletes a field. Lists are replaced, unless the schema gives them a merge key or makes them
+//! sets. A patch may contain these directives:
 //!
-//! - `$patch: replace | delete | merge` in an object: the object is replaced, removed, or merged; in an item of a list: the
-//!   list is replaced, or the item with that key removed.
-//! - `$deleteFromPrimitiveList/f: [..]`: takes these out of the set `f`.
-//! - `$setElementOrder/f: [..]`: the order that the list `f` has afterwards. Items that it does not name stay where they
-//!   are in relation to those it does, as far as both orders allow.
-//! - `$retainKeys: [..]`: fields of the object that are not named go.
+//! - `$patch: replace | delete | merge`: in an object, replaces, deletes or merges it. In a list item, replaces the list or deletes the
+//!   item with that key.
+//! - `$deleteFromPrimitiveList/f: [..]`: removes these values from the set `f`.
+//! - `$setElementOrder/f: [..]`: sets the order of the list `f`. Unlisted items keep their relative position where possible.
+//! - `$retainKeys: [..]`: deletes the object's unlisted fields.
 
 use std::cmp::Ordering;
 
@@ -23,13 +22,13 @@ const RETAIN: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ORDER: &str = "$setElementOrder/";
 
-/// What a patch makes of an object of a kind.
+/// Applies a strategic merge patch.
 ///
 /// # Errors
-/// [`PatchError::Malformed`] for directives that make no sense.
+/// [`PatchError::Malformed`] for invalid directives.
 pub fn apply(kind: &Kind, object: &Value, patch: &Value) -> Result<Value, PatchError> {
     let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
-        return Err(malformed("an object and a patch that is one are needed"));
+        return Err(malformed("the patch and its target must be JSON objects"));
     };
     Ok(Value::Object(merge_objects(Some(Cursor::root(&kind.schema)), object, patch)?))
 }
@@ -88,7 +87,7 @@ fn merge_fields(
         };
     }
     for directive in patch.keys() {
-        // An order for a list that the patch leaves as it is.
+        // Reorder a list that the patch does not otherwise change.
         if let Some(field) =
             directive.strip_prefix(ORDER).filter(|field| !patch.contains_key(*field))
             && let (Some(order), Some(Value::Array(list))) =
@@ -114,9 +113,9 @@ fn order_of<'p>(
     }
 }
 
-/// What a field becomes; `None`: it goes.
+/// Returns the merged field, or `None` to delete it.
 ///
-/// `live` is the field before the patch, `present` the same after what the patch deletes from it.
+/// `live` is the field before the patch, and `present` is the field after the patch's deletions.
 fn merge_value(
     place: Option<Cursor<'_>>,
     live: Option<&Value>,
@@ -147,7 +146,7 @@ fn merge_value(
     }
 }
 
-/// Items that say only `$patch: replace`, as clients put them into lists that are replaced anyhow, are no items.
+/// Drops `$patch: replace` items, which clients also add to lists that are always replaced.
 fn without_directives(patch: &[Value]) -> Vec<Value> {
     patch.iter().filter(|item| item.get(DIRECTIVE).is_none()).cloned().collect()
 }
@@ -207,7 +206,7 @@ fn merge_lists(
     Ok(in_order(merged, order.unwrap_or(&by_patch), live, Some(key)))
 }
 
-/// Whether two items are the same one.
+/// Returns true if two items have the same identity.
 fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
     match key {
         Some(key) => a.get(key).is_some() && a.get(key) == b.get(key),
@@ -215,8 +214,8 @@ fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
     }
 }
 
-/// Sorts a list: items in `order` by it, the others by where they were in the live list, and both woven together so that
-/// another item stands before the first ordered one that it stood before.
+/// Sorts items listed in `order` by it and the rest by their live position. Each unlisted item stays before the first listed item that it
+/// preceded.
 fn in_order(list: Vec<Value>, order: &[Value], live: &[Value], key: Option<&str>) -> Vec<Value> {
     let at = |among: &[Value], item: &Value| among.iter().position(|other| same(other, item, key));
     let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =

@@ -26,21 +26,19 @@ pub use reinvocation::Reinvocation;
 pub use webhook_metrics::WebhookMetrics;
 pub(crate) use webhook_metrics::WebhookResult;
 
-/// What is being done to the object.
+/// The admission operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// It is new.
     Create,
-    /// It, or a part of it, changes.
+    /// An update of the object or a subresource.
     Update,
-    /// It is to go.
     Delete,
-    /// Somebody connects to it: exec, attach, port-forward, proxy. Only [`DynamicPlugin`] stages hear of it.
+    /// Exec, attach, port-forward or proxy. Only [`DynamicPlugin`] plugins see it.
     Connect,
 }
 
 impl Operation {
-    /// As rules spell it.
+    /// Returns the name used in match rules.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -52,59 +50,53 @@ impl Operation {
     }
 }
 
-/// What a request asks for beside its object.
+/// The options of a request.
 #[derive(Debug, Clone, Copy)]
 pub enum Options<'a> {
-    /// Nothing.
     None,
-    /// Of what is made or changed.
+    /// Options of a create or update.
     Write(&'a WriteOptions),
-    /// Of what is to go.
     Delete(&'a DeleteOptions),
 }
 
-/// A request, as stages see it.
+/// The admission attributes of a request.
 #[derive(Clone, Copy)]
 pub struct AdmissionRequest<'a> {
-    /// Who asks.
     pub user: &'a User,
-    /// What for.
     pub operation: Operation,
-    /// On which resource.
     pub resource: &'a Resource,
-    /// On which part; empty for the object itself.
+    /// Empty for the main resource.
     pub subresource: &'a str,
-    /// Where; empty for the cluster scope.
+    /// Empty for the cluster scope.
     pub namespace: &'a str,
-    /// On which object; empty for a new one whose name is generated.
+    /// Empty for a new object with a generated name.
     pub name: &'a str,
-    /// What else is asked for.
     pub options: Options<'a>,
-    /// The object as stored (in its stored form); `None` for one that is new.
+    /// The existing object in storage version. `None` on create.
     pub old: Option<&'a Value>,
-    /// The cluster as this request sees it.
+    /// The request's store snapshot.
     pub state: &'a View,
     /// This server's time.
     pub now: Now,
-    /// Whether nothing will be written: no side effects then.
+    /// If set, plugins must have no side effects.
     pub dry_run: bool,
-    /// What the client is to hear beside the answer.
+    /// Warnings for the client.
     pub warnings: &'a Warnings,
-    /// Who decides: it knows what is served, what is outside, and who may do what.
+    /// Gives access to served resources, external dependencies and the authorizer.
     pub pipeline: &'a Pipeline,
 }
 
-/// Sentences for a client. Those of a request that is refused are not sent.
+/// Warnings for the client. They are not sent if the request is rejected.
 #[derive(Debug, Default)]
 pub struct Warnings(Mutex<Vec<String>>);
 
 impl Warnings {
-    /// Adds one.
+    /// Adds a warning.
     pub fn say(&self, warning: String) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(warning);
     }
 
-    /// Those that were said, in their order.
+    /// Drains the warnings in order.
     #[must_use]
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
@@ -112,28 +104,28 @@ impl Warnings {
 }
 
 impl AdmissionRequest<'_> {
-    /// Whether a new object of this resource is made.
+    /// Returns true if the request creates an object of this resource.
     #[must_use]
     pub fn creates(&self, resource: &GroupResource) -> bool {
         self.is_creation() && self.resource.stored_as() == resource
     }
 
-    /// Whether a new object is made.
+    /// Returns true if the request creates an object.
     pub(crate) fn is_creation(&self) -> bool {
         self.operation == Operation::Create && self.subresource.is_empty()
     }
 
-    /// Whether the client has sent a Scale. Stages are given the whole object all the same.
+    /// Returns true for the scale subresource. Plugins still receive the full object.
     pub(crate) fn is_scale(&self) -> bool {
         self.resource.subresource(self.subresource).is_some_and(|it| it.action == Action::Scale)
     }
 
-    /// Adds an annotation to the request's events in the audit log, also if it is refused. Says whether it has any.
+    /// Adds an audit annotation, which is kept even if the request is rejected. Returns false if the request is not audited.
     pub fn annotate(&self, key: &str, value: &str) -> bool {
         note(|notes| notes.annotate(key, value))
     }
 
-    /// The refusal of an object for a field whose value is not worth quoting.
+    /// Builds an Invalid error that omits the field's value.
     pub(crate) fn invalid(&self, object: &Value, field: &str, why: &str) -> Status {
         let message = format!("Invalid value: {OMITTED:?}: {why}");
         let cause = Cause { reason: CauseReason::Invalid, field: field.to_owned(), message };
@@ -141,9 +133,9 @@ impl AdmissionRequest<'_> {
     }
 }
 
-/// May change an object (in its stored form). Runs again if the write has to be tried again.
+/// A mutating admission plugin. Receives the storage version, and runs again when the write is retried.
 pub trait MutatingPlugin: Send + Sync {
-    /// Changes the object, or refuses it.
+    /// Mutates or rejects the object.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -151,9 +143,9 @@ pub trait MutatingPlugin: Send + Sync {
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
-/// May refuse an object.
+/// A validating admission plugin.
 pub trait ValidatingPlugin: Send + Sync {
-    /// Looks at the object as it will be stored; for a deletion, at the one that is to go.
+    /// Validates the object to be stored or deleted.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -161,10 +153,11 @@ pub trait ValidatingPlugin: Send + Sync {
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
-/// Stages that users configure. They hear of all that a client asks for, also of bindings, evictions and connections, and of nothing
-/// that is exempt. What they are given is for [`crate::admission::matching`], which knows what it is.
+/// User-configured admission (webhooks and policies). Sees every non-exempt request, including bindings, evictions and connections. Use
+/// [`crate::admission::matching`] to interpret the object.
 pub trait DynamicPlugin: Send + Sync {
-    /// Changes the object by [`crate::admission::matching::VersionedRequest::put_back`], or refuses it. Called once in each round.
+    /// Mutates the object through [`crate::admission::matching::VersionedRequest::put_back`], or rejects it. Called once per reinvocation
+    /// round.
     fn mutate<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -172,24 +165,24 @@ pub trait DynamicPlugin: Send + Sync {
         rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
-    /// May refuse it.
+    /// Validates the object.
     fn validate<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
-    /// Whether new objects of a resource may have to wait for something outside.
+    /// Returns true if creating this resource may block on an external call.
     fn may_hold_up(&self, state: &View, resource: &Resource) -> bool;
 }
 
-/// The lists.
+/// The admission chains.
 #[derive(Clone)]
 pub struct AdmissionChain {
-    /// In this order, each sees what the one before made.
+    /// Run in order, each on the previous result.
     pub mutating: Vec<Arc<dyn MutatingPlugin>>,
-    /// In this order; the first refusal counts.
+    /// Run in order until the first rejection.
     pub validating: Vec<Arc<dyn ValidatingPlugin>>,
-    /// In this order, behind each of the two.
+    /// Run in order after each built-in chain.
     pub configured: Vec<Arc<dyn DynamicPlugin>>,
 }

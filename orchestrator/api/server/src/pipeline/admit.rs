@@ -1,4 +1,4 @@
-//! In which order the stages of admission are asked.
+//! Execution order of the admission chains.
 
 use podium_store::View;
 use podium_types::Resource;
@@ -13,7 +13,7 @@ use crate::pipeline::admission_chain::{
 use crate::status::Status;
 
 impl Pipeline {
-    /// The same without webhooks and policies: for what has to be there before any of them can be.
+    /// Returns a pipeline without webhooks and policies, for objects that must exist before those can run.
     #[must_use]
     pub fn unhindered(&self) -> Self {
         let mut pipeline = self.clone();
@@ -21,12 +21,12 @@ impl Pipeline {
         pipeline
     }
 
-    /// A name for one question to a server of others.
+    /// Generates the UID of a webhook request.
     pub(crate) fn new_uid(&self) -> String {
         host_traits::uid(self.ids.random())
     }
 
-    /// Lets all stages change an object. Gives whether one did that users have configured.
+    /// Runs mutating admission. Returns true if a webhook or policy changed the object.
     pub(super) async fn mutate(
         &self,
         review: AdmissionRequest<'_>,
@@ -34,7 +34,7 @@ impl Pipeline {
     ) -> Result<bool, Status> {
         let mut rounds = Reinvocation::default();
         loop {
-            // They know objects that are stored, on their way into the store.
+            // Built-in plugins handle only objects that are being stored.
             if review.operation == Operation::Update || review.is_creation() {
                 for stage in &self.admission.mutating {
                     stage.admit(review, object).await?;
@@ -49,7 +49,7 @@ impl Pipeline {
         }
     }
 
-    /// Lets all stages refuse an object.
+    /// Runs validating admission.
     pub(super) async fn admit(
         &self,
         review: AdmissionRequest<'_>,
@@ -81,11 +81,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Asks webhooks and policies about what is done with an object and is not stored: a Binding or an Eviction with the options of its
-    /// request, or a connection with none. Gives what the client is to hear.
-    ///
-    /// # Errors
-    /// Their refusal.
+    /// Runs webhooks and policies for an object that is not stored: a Binding or Eviction (with options), or a connection (without).
+    /// Returns the warnings, or the denial as an error.
     pub(crate) async fn admit_action(
         &self,
         user: &User,
@@ -93,7 +90,7 @@ impl Pipeline {
         object: &mut Value,
         options: Option<&WriteOptions>,
     ) -> Result<Vec<String>, Status> {
-        // What is connected to has just been read.
+        // A connection's target has just been read, so local state is fresh.
         let state = if options.is_some() { self.view().await? } else { self.store.local() };
         let warnings = Warnings::default();
         let review = AdmissionRequest {
@@ -116,7 +113,7 @@ impl Pipeline {
         Ok(warnings.take())
     }
 
-    /// Whether new objects of a resource may have to wait for something outside.
+    /// Returns true if creating this resource may block on an external call.
     pub(super) fn may_be_held_up(&self, state: &View, resource: &Resource) -> bool {
         self.admission.configured.iter().any(|stage| stage.may_hold_up(state, resource))
     }

@@ -1,9 +1,8 @@
-//! What an object takes that only one may have: the cluster addresses of Services and their ports on nodes, the pod addresses
-//! of Nodes.
+//! Allocation of exclusive resources: Service cluster IPs, node ports, and node pod CIDRs.
 //!
-//! An allocation is a key of its own, outside the objects: a claim. Its value is the key of the object that has it. The transaction
-//! that writes the object puts the claim under the guard that nobody else has it, and the one that removes the object, or its
-//! use, removes the claim. So an address is never given twice, whoever decides at the same time.
+//! Each allocation is a separate store key (a claim) whose value is the owner's key. The transaction that writes the owner creates the
+//! claim, guarded on it being free. The one that removes the owner or its use deletes the claim. Concurrent writes therefore never allocate
+//! an address twice.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,7 +21,7 @@ use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// The keys that an object holds. (An IPAddress may hold one, too: [`cluster_ips`] knows.)
+/// Returns the claim keys that an object holds. [`cluster_ips`] handles claims held by an IPAddress.
 pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
@@ -42,7 +41,7 @@ pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     addresses.chain(node_ports::of(spec).map(node_ports::key)).collect()
 }
 
-/// Gives an object what it wants and has not named, and checks what it has.
+/// Allocates unspecified values and validates specified ones.
 pub(super) fn fill(
     resource: &Resource,
     object: &mut Value,
@@ -88,7 +87,7 @@ pub(super) fn stored(resource: GroupResource, object: &Value, view: &View) -> Va
     record.map(|record| super::served_object::parse(record)).unwrap_or_default()
 }
 
-/// A rule that a value breaks.
+/// Builds a validation error for a value.
 pub(super) fn invalid(field: &str, value: &Value, why: &str) -> Cause {
     let message = match value {
         Value::Null => format!("Internal error: {why}"),
@@ -98,7 +97,7 @@ pub(super) fn invalid(field: &str, value: &Value, why: &str) -> Cause {
 }
 
 impl Pipeline {
-    /// Adds to a transaction what the object at `owner` takes when it becomes `new`, and gives back what only `old` had.
+    /// Adds operations that claim the allocations of `new` for `owner` and release those only in `old`.
     pub(super) fn settle_claims(
         &self,
         resource: &GroupResource,

@@ -1,4 +1,4 @@
-//! Server-side apply: makes an object of what a client says of it, or changes the one that is there.
+//! The server-side apply verb, which creates or updates an object.
 
 use podium_types::resource::{Action, Verb};
 use podium_types::schema::{Decoded, FieldValidation};
@@ -17,11 +17,10 @@ use crate::patch::{self, ApplyRequest, FieldManager};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Applies what a client says of an object, or of a part of it; gives also whether the object is new. `force` takes what others
-    /// own and want otherwise.
+    /// Applies a configuration to an object or subresource, and also returns whether it was created. `force` takes over conflicting fields.
     ///
     /// # Errors
-    /// As [`Pipeline::create`] and [`Pipeline::update`], and 409 with a cause for each field that somebody else owns.
+    /// As [`Pipeline::create`] and [`Pipeline::update`], and 409 with one cause per conflicting field.
     pub async fn apply(
         &self,
         user: &User,
@@ -105,7 +104,7 @@ impl Pipeline {
     }
 }
 
-/// Reads what is applied. A field that there is not cannot be anybody's, so it is refused whatever the client wants.
+/// Decodes the applied configuration. Unknown fields cannot be owned, so they are always rejected.
 fn said(target: &Target<'_>, input: Input, options: &WriteOptions) -> Result<Decoded, Status> {
     let kind = target.kind();
     let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
@@ -147,7 +146,7 @@ fn untyped(target: &Target<'_>, kind: &Kind, why: &str) -> Status {
     ))
 }
 
-/// What is said of the part that the path names, in the stored form of the whole object. The rest is not for this path to say.
+/// Restricts an applied configuration to the target subresource, as a full object in storage version.
 fn of_part(target: &Target<'_>, said: &Value) -> Value {
     let kind = &target.resource.definition.forms[0].kind;
     let status = target.part_name() == "status";
@@ -163,7 +162,7 @@ fn of_part(target: &Target<'_>, said: &Value) -> Value {
         map.remove("status");
     }
     if target.subresource.is_some() {
-        // Who it is, and what a status may note.
+        // Keep the identity fields, and annotations for a status.
         let kept = ["name", "namespace", "uid", "resourceVersion"];
         let keeps = |field: &str| kept.contains(&field) || status && field == "annotations";
         object::metadata_mut(&mut part).retain(|field, _| keeps(field));

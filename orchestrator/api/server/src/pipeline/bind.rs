@@ -1,4 +1,4 @@
-//! Putting pods on nodes: one pod by its `binding`, or a batch of the scheduler in one transaction.
+//! Pod binding: the `binding` subresource, and batched bindings from the scheduler.
 
 use podium_store::{Guard, Outcome, View};
 use podium_types::kind::resources;
@@ -15,10 +15,7 @@ use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 impl Pipeline {
-    /// Puts pods on one node. See [`Pipeline::bind_all`]; the pods are given with their uids.
-    ///
-    /// # Errors
-    /// The authorizer's.
+    /// Binds pods, given with their UIDs, to one node. See [`Pipeline::bind_all`].
     pub async fn bind(
         &self,
         user: &User,
@@ -33,12 +30,11 @@ impl Pipeline {
         self.bind_all(user, &pods.iter().map(binding).collect::<Vec<_>>()).await
     }
 
-    /// Puts each pod on its node if it has this uid (if one is given) and is on no node yet: hundreds of them in one transaction.
-    /// Gives for each the revision, or why not; one that is refused does not stop the others. No webhook and no policy is asked: all pods
-    /// of the cluster would wait behind the one that it holds.
+    /// Binds each unscheduled pod whose UID matches (if given), hundreds per transaction. Returns a revision or an error per pod. Webhooks
+    /// and policies are skipped, because one slow call would delay all scheduling.
     ///
     /// # Errors
-    /// The authorizer's.
+    /// Fails as a whole if authorization fails.
     pub async fn bind_all(
         &self,
         user: &User,
@@ -53,7 +49,7 @@ impl Pipeline {
         Ok(answers)
     }
 
-    /// Binds the first of these pods, as many as one transaction takes, and gives an answer for each of them.
+    /// Binds as many leading pods as fit in one transaction and returns their results.
     async fn bind_some(&self, bindings: &[Binding]) -> Vec<Result<u64, Status>> {
         for _ in 0..MOST_ATTEMPTS {
             let view = match self.view().await {
@@ -76,8 +72,7 @@ impl Pipeline {
         bindings.iter().map(busy).collect()
     }
 
-    /// What binds the first of these pods, as they are in `view`, until the transaction is full. For each that was looked at: why
-    /// not, or nothing yet.
+    /// Adds bindings until the transaction is full. Returns an error or a pending result for each pod examined.
     async fn bind_first(
         &self,
         bindings: &[Binding],
@@ -138,7 +133,7 @@ impl Pipeline {
         Err(Status::modified(&resources::PODS, target.name))
     }
 
-    /// Writes the pod as it will be on the node.
+    /// Adds the bound pod to the transaction.
     fn put_on_node(
         &self,
         binding: &Binding,

@@ -1,16 +1,16 @@
-//! The addresses of Services: from which ranges they come, who gets which, and the IPAddress that tells it.
+//! Cluster IP allocator for Services, based on ServiceCIDR and IPAddress objects.
 //!
 //! ```text
-//!   ServiceCIDR ── gives ──► claim ◄── guard ── Service
-//!                              │
-//!                              └── told by ──► IPAddress          Service, claim and IPAddress: one transaction
+//!   ServiceCIDR ── provides ──► claim ◄── guard ── Service
+//!                                 │
+//!                                 └── mirrored by ──► IPAddress      Service, claim and IPAddress: one transaction
 //! ```
 //!
-//! The claim decides. An IPAddress is a view of it that clients can read, so one that is missing (an earlier version made none) does
-//! no harm, and a controller makes it later. One that a user makes holds the claim itself, until it is deleted.
+//! The claim key is authoritative. An IPAddress is a client-readable view of it, so a missing one (older releases create none) is harmless,
+//! and a controller adds it later. A user-created IPAddress holds the claim itself until it is deleted.
 //!
-//! A range that is being deleted gives nothing: whoever takes an address rests on the range's object as it was. So who has seen it
-//! deleted, and nobody left with an address of it, knows that nobody comes.
+//! A terminating ServiceCIDR allocates nothing, and each allocation is guarded on its revision. Once it is terminating and unused, it stays
+//! unused.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,40 +33,41 @@ use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 const CLAIMS: &str = "/claims/cluster-ip/";
-/// The first addresses of a range are given only to those who ask for them by number: at most so many…
+/// Maximum size of the static band: the first addresses of a range, preferred for explicit requests.
 const MOST_STATIC: u32 = 256;
-/// …at least so many, and in between one in so many.
+/// Minimum size of the static band. Between the bounds, it is a sixteenth of the range.
 const FEWEST_STATIC: u32 = 16;
-/// So many addresses are tried by chance, before all are in turn: one of them is free unless nearly all are given.
+/// Random probes before a linear scan. One succeeds unless the range is nearly full.
 const GUESSES: usize = 16;
-/// Makes another number of a random one: odd, and with about as many ones as zeros.
+/// Multiplier for deriving further random numbers: odd, with about half of its bits set.
 const STIR: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// The key that says who has an address.
+/// Returns the claim key of an address.
 pub(super) fn claim(address: &str) -> String {
     format!("{CLAIMS}{address}")
 }
 
-/// The address that a key says it of.
+/// Returns the address of a claim key.
 pub(super) fn address_of(claim: &str) -> Option<&str> {
     claim.strip_prefix(CLAIMS)
 }
 
-/// Where an address's IPAddress is stored.
+/// Returns the store key of an IPAddress.
 pub(super) fn record_key(address: &str) -> Arc<str> {
     ObjectKey::new(resources::IP_ADDRESSES, "", address).storage_key().into()
 }
 
-/// How many addresses at the beginning are not given by themselves.
+/// Returns the size of a range's static band.
 fn static_count(range: Cidr) -> u32 {
     let size = range.last_offset();
     (size / 16).clamp(FEWEST_STATIC, MOST_STATIC).min(size / 2)
 }
 
-/// A range that gives addresses now, and its object.
+/// An active range and its ServiceCIDR record.
 type Range = (Cidr, Option<Arc<Record>>);
 
-/// The ranges of all ServiceCIDRs that stay. The config's counts also before it has an object: an earlier version makes none.
+/// Returns the ranges of all non-terminating ServiceCIDRs. The configured range applies even without an object, since older releases create
+/// none.
 fn ranges(config: &Config, view: &View) -> Vec<Range> {
     let default = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT).storage_key();
     let mut ranges = Vec::new();
@@ -84,7 +85,7 @@ fn ranges(config: &Config, view: &View) -> Vec<Range> {
     ranges
 }
 
-/// Gives one Service an address of each of its families.
+/// Allocates one address per IP family for a Service.
 pub(super) struct Allocator<'a> {
     config: &'a Config,
     view: &'a View,
@@ -105,7 +106,7 @@ impl<'a> Allocator<'a> {
         Self { config, view, random, owned, ranges }
     }
 
-    /// `old`: the spec that is stored, or null.
+    /// Allocates or validates the cluster IPs. `old` is the stored spec, or null.
     pub(super) fn fill(&self, service: &mut Value, old: &Value) -> Vec<Cause> {
         let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else {
             return Vec::new();
@@ -167,7 +168,7 @@ impl<'a> Allocator<'a> {
             Some(before.rotate_left(64).wrapping_mul(STIR))
         });
         let all = (0..size).map(|step| self.random % size + step);
-        // The named ones come last: they are better left to those who ask for them.
+        // Use the static band last, to keep it for explicit requests.
         let named = ranges
             .iter()
             .flat_map(|range| (1..=static_count(*range)).map(|offset| range.at(offset)));
@@ -180,7 +181,7 @@ impl<'a> Allocator<'a> {
             && self.view.get(&claim(&address.to_string())).is_none()
     }
 
-    /// Whether nobody but the Service itself has a key.
+    /// Returns true if the key is free or held by this Service.
     pub(super) fn is_unclaimed(&self, key: &str) -> bool {
         self.owned.contains(key) || self.view.get(key).is_none()
     }
@@ -207,7 +208,7 @@ impl<'a> Allocator<'a> {
 }
 
 impl Pipeline {
-    /// Adds to a transaction the IPAddress of an address that a Service takes, and that its range stays.
+    /// Adds the IPAddress of a newly allocated address, and a guard on its ServiceCIDR.
     pub(super) fn announce(
         &self,
         address: &str,
@@ -225,12 +226,12 @@ impl Pipeline {
         let mut told = ip_address::of_service(address, namespace, name);
         object::set_metadata(&mut told, "uid", Some(json!(host_traits::uid(self.ids.random()))));
         object::set_metadata(&mut told, "creationTimestamp", Some(json!(self.now().time())));
-        // One that is there was left by an earlier version, which frees addresses and does not know of this.
+        // Overwrite any stale IPAddress left by an older release, which frees addresses without deleting it.
         write.put(record_key(address), canonical::encode(&told));
     }
 }
 
-/// Services and pods cannot have the same addresses.
+/// Rejects a ServiceCIDR that overlaps the pod network.
 pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Option<Cause> {
     let pods = config.pods?.network(view);
     let range = service_cidr::ranges(object).find(|it| it.overlaps(pods))?;
@@ -238,7 +239,7 @@ pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Optio
     Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))
 }
 
-/// An IPAddress is of one that nobody has, or of the Service's that it names.
+/// An IPAddress must be unallocated or belong to the Service that it references.
 pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     let name = object::name(object);
     let Some(holder) = view.get(&claim(name)) else { return Ok(()) };
@@ -253,7 +254,7 @@ pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     Err(Status::already_exists(&resources::IP_ADDRESSES, name))
 }
 
-/// Adds to a transaction that an IPAddress takes its address when it comes, if no Service has it; and gives it back when it goes.
+/// Claims the address when an IPAddress is created, unless a Service holds it, and releases it on deletion.
 pub(super) fn settle_holder(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),
@@ -278,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_of_a_range_is_left_to_those_who_ask() {
+    fn part_of_each_range_is_reserved_for_static_allocation() {
         for (range, count) in
             [("10.96.0.0/24", 16), ("10.96.0.0/16", 256), ("10.96.0.0/28", 7), ("10.96.0.0/30", 1)]
         {

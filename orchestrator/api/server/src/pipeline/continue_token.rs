@@ -1,4 +1,4 @@
-//! Where a list goes on: an opaque token of the revision and the last key of a page.
+//! Continue tokens for list pagination, which encode a revision and a page's last key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,10 +8,10 @@ use crate::status::Status;
 
 const VERSION: &str = "meta.k8s.io/v1";
 
-/// Read from, and printed as, a token.
+/// A decoded continue token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ContinueToken {
-    /// The revision of all pages; `None` to go on with whatever there is, for those whose revision has been forgotten.
+    /// The revision of all pages. `None` continues at the latest state, after the original revision was compacted.
     pub(super) revision: Option<u64>,
     /// The last key of the page before, without the prefix of the list.
     pub(super) after: String,
@@ -21,7 +21,7 @@ pub(super) struct ContinueToken {
 struct EncodedToken {
     v: String,
     rv: i64,
-    /// A key with a zero byte behind it: the smallest that is greater.
+    /// The last key followed by a NUL byte, which is the smallest greater key.
     start: String,
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::ContinueToken;
 
     #[test]
-    fn tokens_that_nobody_gave_out_are_refused() {
+    fn forged_tokens_are_rejected() {
         let token = |text: &str| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(text);
         for bad in [
             "!".to_owned(),
@@ -88,7 +88,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_printed_token_is_read_back(revision in prop::option::of(1..=i64::MAX as u64), after in "[a-z0-9/.-]{1,40}") {
+        fn token_round_trips(revision in prop::option::of(1..=i64::MAX as u64), after in "[a-z0-9/.-]{1,40}") {
             let continuation = ContinueToken { revision, after };
             prop_assert_eq!(ContinueToken::parse(&continuation.print()), Ok(continuation));
         }

@@ -1,4 +1,4 @@
-//! create.
+//! The create verb, including batched creation.
 
 use std::sync::Arc;
 
@@ -26,14 +26,14 @@ use crate::pipeline::admission_chain::{
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// Names stay valid with a suffix behind them.
+/// Maximum `generateName` prefix that leaves space for the suffix.
 const LONGEST_PREFIX: usize = 253 - 5;
-/// How many objects of one call are admitted together where that may mean waiting: at first, and at most.
+/// Initial and maximum number of objects admitted concurrently when admission may block.
 const ASKED_AT_FIRST: usize = 4;
 const ASKED_AT_MOST: usize = 64;
-/// What an expression that was stopped is told by, whatever the status.
+/// Message text that identifies an aborted CEL expression, regardless of status code.
 const CANCELLED: &str = "operation cancelled";
-/// What clients cannot say about a new object.
+/// Metadata fields that clients cannot set on create.
 const SERVER_FIELDS: [&str; 6] = [
     "uid",
     "creationTimestamp",
@@ -43,19 +43,19 @@ const SERVER_FIELDS: [&str; 6] = [
     "selfLink",
 ];
 
-/// A new object that nobody has anything against.
+/// A new object that passed admission and validation.
 struct AdmittedObject<'a> {
     object: Value,
-    /// Which has to stay as it is.
+    /// The Namespace record to guard on.
     namespace: Option<&'a Arc<Record>>,
     warnings: Vec<String>,
 }
 
 impl Pipeline {
-    /// Makes an object, or carries out an action on one (`binding`, `eviction`, `token`).
+    /// Creates an object, or runs a create subresource (`binding`, `eviction`, `token`).
     ///
     /// # Errors
-    /// 400 for what cannot be read, 403, 404 without the namespace, 409 for a name in use, 422 for broken rules.
+    /// 400 if undecodable, 403, 404 if the namespace is missing, 409 if the name is taken, 422 if invalid.
     pub async fn create(
         &self,
         user: &User,
@@ -88,7 +88,7 @@ impl Pipeline {
         self.make_object(user, target, wanted, options).await
     }
 
-    /// Makes an object that was read already. Its managers, if it has any, are who they are.
+    /// Creates a decoded object. Any managed fields in it are kept.
     pub(super) async fn make_object(
         &self,
         user: &User,
@@ -99,7 +99,7 @@ impl Pipeline {
         let Decoded { object: wanted, mut warnings } = wanted;
         let generated = object::name(&wanted).is_empty();
         let (names, name) = (&target.resource.names, object::name(&wanted));
-        let mut busy = Status::conflict(names, name, "too many others write at the same time");
+        let mut busy = Status::conflict(names, name, "too many concurrent writes; try again");
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
             let mut write = PendingWrite::default();
@@ -127,9 +127,9 @@ impl Pipeline {
         Err(busy)
     }
 
-    /// Makes objects of one resource in one namespace, each as [`Pipeline::create`] does, hundreds of them in one transaction. Gives
-    /// for each the revision, or why not; one that is refused does not stop the others. A webhook that fails for several at once does: it
-    /// may take its time for each.
+    /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns a revision or an error
+    /// per object. A rejection does not affect the others, but a webhook that fails for several objects aborts the rest, since each call
+    /// may time out.
     pub async fn create_all(
         &self,
         user: &User,
@@ -145,7 +145,7 @@ impl Pipeline {
         answers
     }
 
-    /// Makes the first of these objects, as many as one transaction takes, and gives an answer for each of them.
+    /// Creates as many leading objects as fit in one transaction and returns their results.
     async fn create_first(
         &self,
         user: &User,
@@ -203,7 +203,7 @@ impl Pipeline {
         answers
     }
 
-    /// Adds the first so many, all admitted before any is charged: nobody waits for a webhook who has the turn of a quota.
+    /// Admits a group of objects before charging any, so that the quota lock is not held during webhook calls.
     async fn add_asked(
         &self,
         user: &User,
@@ -248,7 +248,7 @@ impl Pipeline {
         self.admit_new(user, target, &wanted.object, view, &options).await
     }
 
-    /// What the client asks for: read, in its stored form, with the defaults of its kind.
+    /// Decodes the request, converts it to storage version and applies defaults.
     fn wanted(
         &self,
         target: &Target<'_>,
@@ -262,7 +262,7 @@ impl Pipeline {
         Ok(decoded)
     }
 
-    /// Adds a new object to a transaction: completed, admitted, valid, and within the quotas.
+    /// Defaults, admits, validates and quota-checks a new object, and adds it to a transaction.
     pub(super) async fn draft_new(
         &self,
         user: &User,
@@ -276,7 +276,7 @@ impl Pipeline {
         self.enter_new(user, target, admitted, view, write).await
     }
 
-    /// All that is decided about a new object by itself, and may wait for others.
+    /// Runs the per-object phase of creation, which may block on external calls.
     async fn admit_new<'a>(
         &self,
         user: &User,
@@ -325,7 +325,7 @@ impl Pipeline {
         Ok(AdmittedObject { object, namespace, warnings: warnings.take() })
     }
 
-    /// The rest, which waits for nothing but the store: from here on the write has the turn of its namespace's quotas.
+    /// Runs the final phase, which holds the namespace's quota lock and waits only for the store.
     async fn enter_new(
         &self,
         user: &User,
@@ -360,7 +360,7 @@ impl Pipeline {
         Ok(object)
     }
 
-    /// Gives a new object what only the server says.
+    /// Sets the server-owned metadata of a new object.
     fn stamp(&self, resource: &Resource, object: &mut Value) {
         for field in SERVER_FIELDS {
             object::set_metadata(object, field, None);
@@ -370,7 +370,7 @@ impl Pipeline {
         strategy::prepare_create(&resource.definition, object);
     }
 
-    /// The object's namespace, which is there and is not going; it has to stay so until the object is there.
+    /// Returns the object's Namespace, which must exist and not be terminating until the write commits.
     fn namespace_of_new<'a>(
         &self,
         target: &Target<'_>,
@@ -409,7 +409,7 @@ impl Pipeline {
         }
     }
 
-    /// The answer for a stored object.
+    /// Builds the result for a stored object.
     pub(super) fn written(
         &self,
         target: &Target<'_>,
@@ -425,7 +425,7 @@ impl Pipeline {
     }
 }
 
-/// Puts the object where the path says, and into its stored form with the defaults of its kind.
+/// Sets the namespace from the path, converts to storage version and applies defaults.
 pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     settle_place(target, object)?;
     if let Some(conversion) = target.resource.conversion() {
@@ -435,7 +435,7 @@ pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), St
     Ok(())
 }
 
-/// Refuses an object that says another place than the path.
+/// Rejects an object whose name or namespace differs from the path.
 fn settle_place(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     if object::resource_version(object).is_some() {
         return Err(Status::bad_request(
@@ -454,7 +454,7 @@ pub(super) fn other_name(object: &str, path: &str) -> Status {
     ))
 }
 
-/// Puts the object into the namespace of the path, and refuses one that says another.
+/// Sets the namespace from the path, rejecting a conflicting one.
 fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     check_namespace(target, object)?;
     if !target.resource.namespaced() {
@@ -465,7 +465,7 @@ fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Statu
     Ok(())
 }
 
-/// Refuses an object that says another namespace than the path.
+/// Rejects an object whose namespace differs from the path.
 pub(super) fn check_namespace(target: &Target<'_>, object: &Value) -> Result<(), Status> {
     let given = object::namespace(object);
     if target.resource.namespaced() && !given.is_empty() && given != target.namespace {

@@ -1,7 +1,6 @@
-//! What is different for custom objects, and for the definitions of their kinds.
+//! Pipeline support for custom resources and CustomResourceDefinitions (CRDs).
 //!
-//! Whatever writes a custom object rests on the definition. So none is stored by a schema that is gone, and none is made behind the
-//! definition's deletion.
+//! Every custom resource write is guarded on its CRD, so none is stored under an outdated schema or created after the CRD's deletion.
 
 use std::slice;
 use std::sync::Arc;
@@ -21,10 +20,10 @@ use crate::registry::definition_key;
 use crate::status::Status;
 
 impl Pipeline {
-    /// What brings objects into the version of a resource.
+    /// Returns a converter to a resource's version.
     ///
     /// # Errors
-    /// 404 if its kind is not defined any more.
+    /// 404 if the CRD no longer exists.
     pub(crate) fn converter(&self, into: &Arc<Resource>) -> Result<Converter, Status> {
         let resources = self.resources();
         let kind = resources.custom(into.stored_as()).ok_or_else(Status::no_such_resource)?;
@@ -32,7 +31,7 @@ impl Pipeline {
         Ok(Converter { kind: Arc::clone(kind), into: Arc::clone(into), callbacks })
     }
 
-    /// A record that holds the object of this one as a request about it is decided on.
+    /// Returns a record's object in the version that the request works with.
     pub(super) async fn current(
         &self,
         resource: &Arc<Resource>,
@@ -45,8 +44,8 @@ impl Pipeline {
         Ok(record)
     }
 
-    /// The version in which the cluster's own parts deal with an object: the one that it is in. They look at nothing but metadata,
-    /// and so a namespace can be emptied when the webhook that converts its objects has gone before them.
+    /// Returns an object's stored version, which internal components use because they need only metadata. This lets a namespace be emptied
+    /// after its conversion webhook is gone.
     pub(super) fn version_of(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
         let resources = self.resources();
         let kind = resources.custom(&key.resource)?;
@@ -54,11 +53,11 @@ impl Pipeline {
         kind.version(crd_conversion::api_version(&object)).cloned()
     }
 
-    /// The bytes that are to be stored of an object that was decided on a view.
+    /// Encodes an object for storage.
     ///
     /// # Errors
-    /// Of a custom object: 404 if its kind has gone, 405 for a new one of a kind that is going, 429 if it was read by a schema
-    /// that is gone, 500 if it cannot be converted.
+    /// For custom resources: 404 if the CRD is gone, 405 on create if it is terminating, 429 if the schema has changed, 500 if conversion
+    /// fails.
     pub(super) async fn encode(
         &self,
         user: &User,
@@ -91,7 +90,7 @@ impl Pipeline {
         Ok(canonical::encode(&object))
     }
 
-    /// Gives a definition the names that are free, so that whoever has made it can use it with their next request.
+    /// Accepts a CRD's free names during the write, so that it is usable from the next request.
     pub(super) fn establish(&self, target: &Target<'_>, object: &mut Value) {
         if *target.resource.stored_as() != CUSTOM_RESOURCE_DEFINITIONS
             || target.subresource.is_some()
@@ -107,7 +106,7 @@ impl Pipeline {
     }
 }
 
-/// Refuses to let a definition go before its objects: nobody could see or delete them any more.
+/// Blocks removal of a CRD that still has objects, which would become unreadable and undeletable.
 pub(super) fn check_end(target: &Target<'_>, view: &View, object: &Value) -> Result<(), Status> {
     let is_held = object::finalizers(object).any(|finalizer| finalizer == FINALIZER);
     let is_definition = *target.resource.stored_as() == CUSTOM_RESOURCE_DEFINITIONS;
@@ -121,7 +120,7 @@ pub(super) fn check_end(target: &Target<'_>, view: &View, object: &Value) -> Res
         None => Ok(()),
         Some(left) => {
             let why = format!(
-                "the finalizer {FINALIZER} stays while there are objects of the kind: take away the finalizers of {left}"
+                "the finalizer {FINALIZER} cannot be removed while custom resources exist: remove the finalizers of {left}"
             );
             Err(Status::forbidden(&target.resource.names, target.name, &why))
         }

@@ -1,4 +1,4 @@
-//! From a body to an object.
+//! Decoding of request bodies into objects.
 
 use bytes::Bytes;
 use podium_types::Kind;
@@ -11,9 +11,9 @@ use crate::status::Status;
 /// The object of a request.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// As it came over the wire.
+    /// Raw JSON from the wire.
     Json(Bytes),
-    /// Already in memory: read from YAML, or made by a part of this program.
+    /// A value parsed from YAML or built in process.
     Object(Value),
 }
 
@@ -23,7 +23,7 @@ impl From<Value> for Input {
     }
 }
 
-/// What every object begins with. Both may be missing: the path says what is meant.
+/// TypeMeta. Missing fields default from the request path.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Header {
@@ -33,10 +33,10 @@ struct Header {
     kind: Option<Value>,
 }
 
-/// Reads an object of the kind that the path asks for.
+/// Decodes an object of the given kind.
 ///
 /// # Errors
-/// 400: not JSON, another kind, a field of a wrong type, or (strict) an unknown field.
+/// 400 for invalid JSON, a different kind, a field of the wrong type, or an unknown field in strict mode.
 pub(crate) fn decode(
     kind: &Kind,
     input: Input,
@@ -56,7 +56,7 @@ pub(crate) fn decode(
     Ok(decoded)
 }
 
-/// Makes an object say what it is.
+/// Sets `apiVersion` and `kind`.
 pub(crate) fn set_header(kind: &Kind, object: &mut Value) {
     let map = podium_types::object::map_of(object);
     map.insert("apiVersion".to_owned(), kind.api_version().into());

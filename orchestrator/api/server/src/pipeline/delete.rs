@@ -1,14 +1,14 @@
-//! delete and deletecollection.
+//! The delete and deletecollection verbs, with finalizers and graceful deletion.
 //!
 //! ```text
-//!              no finalizer, no grace
-//!   present ──────────────────────────────► gone
-//!      │ finalizers, or a pod that runs       ▲
-//!      ▼                                      │ last finalizer taken away, or grace 0 (the node confirms)
-//!   going: deletionTimestamp is set ──────────┘
+//!           no finalizer, no grace period
+//!   present ──────────────────────────────► removed
+//!      │ finalizers, or a running pod         ▲
+//!      ▼                                      │ last finalizer removed, or grace 0 (the node confirms)
+//!   terminating: deletionTimestamp is set ────┘
 //! ```
 //!
-//! Propagation is a finalizer that the garbage collector takes away: `orphan` or `foregroundDeletion`.
+//! The propagation policy becomes a finalizer (`orphan` or `foregroundDeletion`) that the garbage collector removes.
 
 use std::sync::Arc;
 
@@ -32,26 +32,25 @@ use crate::status::{self, Status};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
-/// The grace of a pod that does not say.
+/// Default pod termination grace period.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
-/// Namespaces that a cluster cannot be without.
+/// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = [namespace::DEFAULT, namespace::SYSTEM, namespace::PUBLIC];
 
-/// How a deletion stands.
+/// The result of a delete.
 #[derive(Debug, Clone)]
 pub struct DeleteResult {
-    /// The object as served: as it last was, or as it is now, with its deletionTimestamp.
+    /// The object's final state, or its current state with a deletionTimestamp.
     pub object: Value,
-    /// Whether it is gone.
+    /// Whether the object was removed from the store.
     pub gone: bool,
-    /// The revision of the change; of the object, if there was nothing to change.
+    /// The revision of the change, or of the object if nothing changed.
     pub revision: u64,
-    /// Sentences for the client.
     pub warnings: Vec<String>,
 }
 
 impl DeleteResult {
-    /// What clients get: a Status if the object is gone, except for kinds that always answer with the object.
+    /// Returns the response: a Status if the object was removed, except for kinds that always return the object.
     #[must_use]
     pub fn answer(&self, resource: &Arc<Resource>) -> Value {
         if self.gone && !resource.definition.returns_deleted {
@@ -69,21 +68,21 @@ impl DeleteResult {
     }
 }
 
-/// What is to be done about an object that shall go.
+/// The planned action for a delete.
 enum Step {
-    /// Remove it.
+    /// Remove the object.
     Remove,
-    /// Write it down as going.
+    /// Store the object as terminating.
     Mark(Value),
-    /// It is going already.
+    /// The object is already terminating.
     Nothing,
 }
 
 impl Pipeline {
-    /// Removes an object, or begins to.
+    /// Deletes an object or marks it as terminating.
     ///
     /// # Errors
-    /// 403 for what the cluster needs, 404, 409 for preconditions.
+    /// 403 for protected objects, 404, or 409 for failed preconditions.
     pub async fn delete(
         &self,
         user: &User,
@@ -95,10 +94,10 @@ impl Pipeline {
         self.delete_object(user, target, options).await
     }
 
-    /// Removes all objects that match, one by one; gives what [`Pipeline::delete`] gives for each.
+    /// Deletes all matching objects one by one and returns each [`Pipeline::delete`] result.
     ///
     /// # Errors
-    /// Of the list, and the first of a deletion (objects that are already gone are none).
+    /// The list error, or the first delete error other than NotFound.
     pub async fn delete_collection(
         &self,
         user: &User,
@@ -135,8 +134,8 @@ impl Pipeline {
         self.delete_disrupting(user, target, options, None).await
     }
 
-    /// Deletes an object, and writes what `disrupt` asks for it in the same transaction. With that it is an eviction, which
-    /// webhooks and policies have been asked about as such.
+    /// Deletes an object together with the writes of `disrupt`. If `disrupt` is given, this is an eviction that webhooks and policies have
+    /// already admitted.
     pub(super) async fn delete_disrupting(
         &self,
         user: &User,
@@ -204,7 +203,7 @@ impl Pipeline {
         Err(Status::modified(&resource.names, target.name))
     }
 
-    /// Gives what the client is to hear.
+    /// Runs admission for a delete and returns the warnings.
     async fn admit_deletion(
         &self,
         user: &User,
@@ -266,10 +265,10 @@ impl Pipeline {
 }
 
 impl DeleteOptions {
-    /// Reads the object that comes as the body of a DELETE (null: no options).
+    /// Parses DeleteOptions from a request body. Null means no options.
     ///
     /// # Errors
-    /// 422 for a propagation that there is not, or two of them.
+    /// 422 for an unknown or conflicting propagation policy.
     pub fn from_object(object: &Value) -> Result<Self, Status> {
         let text = |path: &[&str]| object::str_at(object, path).map(str::to_owned);
         let policy = text(&["propagationPolicy"]);
@@ -307,14 +306,14 @@ impl DeleteOptions {
     }
 }
 
-/// Whether an object that is going has nothing left to wait for.
+/// Returns true if a terminating object can be removed.
 pub(super) fn is_finished(resource: &Resource, object: &Value) -> bool {
     object::deletion_timestamp(object).is_some()
         && object::deletion_grace_period_seconds(object).unwrap_or_default() == 0
         && !waits(resource, object)
 }
 
-/// Whether somebody has to do something before the object may go.
+/// Returns true if finalizers block removal.
 fn waits(resource: &Resource, object: &Value) -> bool {
     let emptying = resource.definition.deletion == Deletion::Namespace
         && !object::list_at(object, &["spec", "finalizers"]).is_empty();
@@ -372,7 +371,7 @@ fn plan(
     }
 }
 
-/// Makes the finalizers say how dependents are treated.
+/// Sets the finalizer for the propagation policy.
 fn settle_finalizers(object: &mut Value, propagation: Option<Propagation>) {
     let Some(propagation) = propagation else { return };
     if object::deletion_timestamp(object).is_some() {
@@ -389,7 +388,7 @@ fn settle_finalizers(object: &mut Value, propagation: Option<Propagation>) {
     }
 }
 
-/// How long the object gets: only a pod that is on a node and has not ended gets any time.
+/// Returns the grace period. It is non-zero only for a scheduled pod that has not terminated.
 fn grace_seconds(resource: &Resource, object: &Value, options: &DeleteOptions) -> i64 {
     if resource.definition.deletion != Deletion::Grace {
         return 0;

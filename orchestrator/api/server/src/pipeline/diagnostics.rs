@@ -1,7 +1,7 @@
-//! Troubles: found in the state when somebody reads them, by `podium_diagnostics`. Here is only who may know what, and of which state.
+//! Authorization and state selection for Troubles, the diagnoses that `podium_diagnostics` computes on read.
 //!
-//! Whoever may list the troubles of all namespaces is told of machines and of other namespaces too; others of their namespace alone.
-//! They are needed most when nobody leads: then they are of the last known state, and say so first.
+//! Users who can list Troubles in all namespaces also see machines and other namespaces; others see only their own namespace. Without a
+//! leader, diagnoses use the last known state and report that first.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use crate::authorization::{Attributes, Decision, Subject};
 use crate::host_traits::Leaderless;
 use crate::status::Status;
 
-/// A look that is allowed and not yet taken. It may compute for long: the caller chooses the thread.
+/// An authorized, deferred diagnosis. It may be slow, so the caller chooses the thread.
 pub(crate) type PendingDiagnosis<T> = Box<dyn FnOnce() -> Result<T, Status> + Send>;
 
-/// What a look is made of.
+/// The inputs of a diagnosis.
 struct DiagnosisInputs {
     view: View,
     silence: Option<Leaderless>,
@@ -37,13 +37,13 @@ impl ClusterState for DiagnosisInputs {
     }
 
     fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]> {
-        // What a range gives lives no longer than its prefix.
+        // Items from a range borrow the prefix, so look each one up again.
         self.view.range(prefix).take(most).filter_map(|record| self.get(&record.key)).collect()
     }
 }
 
 impl Pipeline {
-    /// How the object is that the target's name stands for.
+    /// Diagnoses the object that the target's name identifies.
     pub(crate) async fn trouble(
         &self,
         user: &User,
@@ -56,13 +56,13 @@ impl Pipeline {
             Ok(trouble) => Ok(ServedObject::made(resource, trouble.to_object())),
             Err(LookupError::NotFound) => Err(Status::not_found(&resource.names, &name)),
             Err(LookupError::Hidden) => {
-                let why = "those of the whole cluster are for who may list the troubles of all namespaces";
+                let why = "cluster-level troubles require permission to list the troubles of all namespaces";
                 Err(Status::forbidden(&resource.names, &name, why))
             }
         }))
     }
 
-    /// What is not fine, in one page. `remaining` says how many were left out.
+    /// Lists problems in a single page. `remaining` counts the omitted ones.
     pub(crate) async fn troubles(
         &self,
         user: &User,
@@ -104,7 +104,7 @@ impl Pipeline {
                 Either::Right((silence, _)) => Err(silence),
             },
         };
-        // The store may give up before anybody has said who is missing.
+        // The store may time out before the missing voters are known.
         let given_up =
             |error| Leaderless { since: self.now().wall, why: Status::from_store(&error).message };
         let (view, silence) = match read.and_then(|view| view.map_err(given_up)) {

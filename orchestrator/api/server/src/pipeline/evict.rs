@@ -1,6 +1,6 @@
-//! Eviction: a deletion that the disruption budget of a pod can refuse.
+//! Eviction API: pod deletion that respects the PodDisruptionBudget (PDB).
 //!
-//! The budget is charged in the transaction that deletes the pod, so two evictions at once cannot both take the last one.
+//! The budget is decremented in the transaction that deletes the pod, so concurrent evictions cannot both use the last disruption.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use super::{DeleteOptions, Input, Pipeline, Target, WriteOptions, WriteResult, d
 use crate::authentication::User;
 use crate::status::Status;
 
-/// Evictions that the controller has not confirmed yet; more than this say that it is not there.
+/// Limit on evictions that the PDB controller has not confirmed. Exceeding it suggests that the controller is down.
 const MOST_UNCONFIRMED: usize = 2000;
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
-/// What the deletion of an object costs beside itself: refuses it, or adds to the object and its transaction.
+/// Hook that can reject a deletion, or amend the object and the transaction.
 pub(super) type DisruptionCheck<'a> =
     dyn Fn(&View, &mut Value, &mut PendingWrite) -> Result<(), Status> + Send + Sync + 'a;
 
@@ -55,7 +55,7 @@ impl Pipeline {
     }
 }
 
-/// Says in a pod that its end is not its fault; a Job may ask.
+/// Sets the DisruptionTarget condition, which a Job's pod failure policy may match.
 fn blame(pod: &mut Value, now: &str) {
     let is_over = matches!(object::str_at(pod, &["status", "phase"]), Some("Succeeded" | "Failed"));
     let mut conditions = object::list_at(pod, &["status", "conditions"]).to_vec();
@@ -69,12 +69,12 @@ fn blame(pod: &mut Value, now: &str) {
     pod["status"]["conditions"] = conditions.into();
 }
 
-/// What taking this pod down costs its budget.
+/// Charges a pod's eviction to its PDB.
 fn disrupt(view: &View, pod: &Value, now: &str, write: &mut PendingWrite) -> Result<(), Status> {
     let phase = object::str_at(pod, &["status", "phase"]);
     let runs = phase == Some("Running") && object::deletion_timestamp(pod).is_none();
     if !runs {
-        // It is missed by nobody.
+        // Evicting a pod that is not running disrupts nothing.
         return Ok(());
     }
     let mut budgets = budgets_of(view, pod);

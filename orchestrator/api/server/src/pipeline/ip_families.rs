@@ -1,7 +1,7 @@
-//! IPv6 beside IPv4: whether the cluster has it, and which families a Service gets (KEP-563).
+//! IPv4/IPv6 dual-stack: the cluster's IP families and their assignment to Services (KEP-563).
 //!
-//! IPv4 is every cluster's first family. It has IPv6 from the moment in which a ServiceCIDR says which addresses pods get, and for
-//! good. That object holds a claim, so there is never a second one.
+//! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That object holds a claim
+//! key, so there can be only one.
 
 use podium_store::View;
 use podium_types::cidr::Cidr;
@@ -22,11 +22,11 @@ const POLICY: &str = "ipFamilyPolicy";
 const SINGLE: &str = "SingleStack";
 const PREFER: &str = "PreferDualStack";
 const REQUIRE: &str = "RequireDualStack";
-/// The lists that have an entry for each family, and what one entry and several are called.
+/// Per-family list fields, with their singular and plural names for messages.
 const LISTS: [(&str, &str, &str); 2] =
     [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
 
-/// The IPv6 range of pods; none in a cluster of IPv4 alone.
+/// Returns the IPv6 pod CIDR, or `None` in an IPv4-only cluster.
 pub(super) fn ipv6_pods(view: &View) -> Option<Cidr> {
     all_ranges(view).iter().find_map(service_cidr::pod_range)
 }
@@ -36,7 +36,7 @@ fn all_ranges(view: &View) -> Vec<Value> {
     view.range(&prefix).map(|record| parse(record)).collect()
 }
 
-/// A ServiceCIDR of IPv6 needs pods that have it, and shares no address with them.
+/// An IPv6 ServiceCIDR requires an IPv6 pod CIDR and must not overlap it.
 pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
     let all = all_ranges(view);
     if all.iter().any(|it| object::name(it) == object::name(object)) {
@@ -51,10 +51,10 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
             let why = format!("pods have their IPv6 addresses from {pods} already");
             return Some(invalid(&field, &json!(other.to_string()), &why));
         }
-        // What is wrong with it is said by the kind's rules.
+        // The kind's validation reports the malformed annotation.
         (None, None) if object::annotation(object, POD_CIDR).is_some() => return None,
         (None, None) => {
-            let message = "Required value: the first range of IPv6 says which addresses pods get, (e.g. fd00:10:244::/64)";
+            let message = "Required value: the first IPv6 range must specify the pod CIDR (e.g. fd00:10:244::/64)";
             return Some(Cause { reason: CauseReason::Required, field, message: message.into() });
         }
     };
@@ -62,8 +62,8 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
     services.overlaps(pods).then(|| invalid("spec.cidrs", &json!([services.to_string()]), &why))
 }
 
-/// Completes a Service's `ipFamilyPolicy` and `ipFamilies`, and takes from `clusterIPs` what it gives up. `old`: the spec that is
-/// stored, or null. `dual`: whether the cluster has IPv6.
+/// Defaults a Service's `ipFamilyPolicy` and `ipFamilies`, and drops released `clusterIPs`. `old` is the stored spec or null, and `dual` is
+/// true in a dual-stack cluster.
 pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Cause> {
     let is_alone = spec["clusterIP"] == "None"
         && spec["selector"].as_object().is_none_or(serde_json::Map::is_empty);
@@ -72,7 +72,7 @@ pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Ca
     let policy = policy.unwrap_or(if is_alone { REQUIRE } else { SINGLE }).to_owned();
     spec[POLICY] = json!(policy);
     inherit(spec, old);
-    // What a Service has got stays as it is when the cluster gains a family.
+    // Existing Services keep their families when the cluster becomes dual-stack.
     let is_same = |field: &str| spec[field] == old[field];
     if policy == PREFER && [POLICY, "type", "clusterIPs", "ipFamilies"].into_iter().all(is_same) {
         return Ok(());
@@ -82,7 +82,7 @@ pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Ca
     let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
     let implied = addresses.take_while(|it| *it != "None").skip(families.len());
     families.extend(implied.map(|it| json!(if it.contains(':') { IPV6 } else { IPV4 })));
-    // One that has no address and selects no pod may name whatever its owner has endpoints of.
+    // A headless Service without a selector may use any family, since its endpoints are user-managed.
     let has_both = dual || is_alone;
     if !has_both && policy == REQUIRE {
         let why = "this cluster is not configured for dual-stack services";
@@ -102,7 +102,7 @@ pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Ca
     Ok(())
 }
 
-/// Makes `clusterIP` and its list agree where a client knows only one of them, and keeps families that it has left out.
+/// Syncs `clusterIP` and `clusterIPs` if the client sets only one, and keeps omitted families.
 fn inherit(spec: &mut Value, old: &Value) {
     let first = object::list_at(spec, &["clusterIPs"]).first().cloned();
     let single = spec["clusterIP"].as_str().filter(|it| !it.is_empty()).map(Value::from);
@@ -121,7 +121,7 @@ fn inherit(spec: &mut Value, old: &Value) {
     }
 }
 
-/// The second family goes when the policy says so, and only then.
+/// Releases the secondary family if and only if the policy is single-stack.
 fn release(spec: &mut Value, old: &Value, policy: &str) -> Result<(), Cause> {
     let refuse = |why: String| Err(invalid("spec.ipFamilyPolicy", &json!(policy), &why));
     for (field, one, many) in LISTS {

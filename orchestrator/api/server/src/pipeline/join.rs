@@ -1,10 +1,10 @@
-//! Machines come in by a token, and what is removed stays out.
+//! Machine admission with join tokens (similar to Kubernetes' bootstrap tokens), and barring of removed machines.
 //!
-//! One transaction gives a machine its name and counts the use, and rests on the token: none admits more than it is for, or anybody once
-//! it is revoked. One transaction removes or expels a machine, bars its key, and revokes the tokens on its disk: the config's, which every
-//! machine has, and the one that it came by. Machines that are in stay in, whatever becomes of their token.
+//! One transaction, guarded on the token, assigns the machine's name and counts the use. A token therefore never exceeds its uses or works
+//! after revocation. Removing or expelling a machine is also one transaction: it bars the key and revokes the tokens on that machine's disk
+//! (the config's token and the one it joined with). Machines that have joined are unaffected by later changes to their token.
 //!
-//! Deliberately elsewhere: that a machine has the key and the token that it names (`podium_peer`), its Node (`client::Enrolment`).
+//! `podium_peer` verifies possession of the key and the token, and `client::Enrolment` creates the Node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,84 +26,83 @@ use super::{MOST_ATTEMPTS, Pipeline, WriteOptions};
 use crate::authentication::User;
 use crate::status::Status;
 
-/// For so long the config's token admits, from when a voter first knows of tokens. A cluster is built up in less; a stick that is found in
-/// a drawer is older.
+/// Lifetime of the config's token, from when a voter first supports tokens. Long enough to build a cluster, but a forgotten USB drive will
+/// have expired.
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Is there once the founding token was made, so that one which is deleted is not made again.
+/// Marker that the founding token was created, so that it is not recreated after deletion.
 const FOUNDED: &str = "/joining/founded";
-/// Before the keys of machines that were removed.
+/// Store key prefix for the identity keys of removed machines.
 const REMOVED: &str = "/joining/removed/";
-/// More Machines that wait are nobody's new servers, and the store is not for whoever has a token to fill.
+/// Maximum Machines pending approval, so that a token holder cannot fill the store.
 pub const WAITING_MAX: usize = 64;
 
-/// A machine that wants to be let in. All but its name is proven.
+/// A join request. Everything but the name is authenticated.
 #[derive(Clone, Debug)]
 pub struct JoinAttempt {
-    /// What it is called.
+    /// The requested machine name.
     pub name: String,
-    /// Its public identity key (SubjectPublicKeyInfo, DER).
+    /// The public identity key (SubjectPublicKeyInfo, DER).
     pub key: Vec<u8>,
-    /// The name of that key, as people compare it.
+    /// The key's fingerprint, for manual comparison.
     pub fingerprint: String,
-    /// Where it speaks from.
+    /// The source address.
     pub address: IpAddr,
-    /// The public half of its join token; `None` for the config's token.
+    /// The join token's public key, or `None` for the config's token.
     pub token: Option<Vec<u8>>,
-    /// Whether it may have a vote, if its token gives one.
+    /// Whether the machine is eligible as a voter if its token allows that.
     pub may_vote: bool,
 }
 
-/// Why a machine is not let in. For its console.
+/// The reason for rejecting a join, shown on the machine's console.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Its key is barred.
-    #[error("this machine was removed from the cluster, and stays out: its disk has to be wiped")]
+    /// The machine's key is barred.
+    #[error("this machine was removed from the cluster and cannot rejoin until its disk is wiped")]
     Removed,
-    /// Two machines are called alike.
-    #[error("the name {0} belongs to another machine of this cluster; give one of them another")]
+    /// Another machine has the same name.
+    #[error("the name {0} belongs to another machine of this cluster; rename one of them")]
     Taken(String),
-    /// Its token is none.
-    #[error("this cluster has no such token; `podium token create` makes one")]
+    /// The token does not exist.
+    #[error("this cluster has no such token; create one with `podium token create`")]
     Unknown,
-    /// Its token admits nobody any more.
+    /// The token is no longer valid.
     #[error("the token {name} {why}; `podium token create` makes another")]
     Closed {
-        /// Which.
+        /// The token's name.
         name: String,
-        /// In what way.
         why: InactiveReason,
     },
-    /// An administrator has to say yes.
+    /// The machine needs an administrator's approval.
     #[error("it waits for `podium machine approve {name} --fingerprint {fingerprint}`")]
     Waits {
-        /// What it is called.
+        /// The machine's name.
         name: String,
-        /// Of its key.
+        /// The fingerprint of the machine's key.
         fingerprint: String,
     },
-    /// It cannot even wait.
+    /// Too many machines are pending approval.
     #[error("{WAITING_MAX} machines wait for approval already")]
     Crowded,
-    /// The API's.
+    /// An API error.
     #[error(transparent)]
     Refused(#[from] Status),
 }
 
-/// What is to be done about an application that is not refused.
+/// The action for an acceptable join request.
 enum Step {
-    /// It is in; the answer was lost.
+    /// The machine has already joined; the earlier response was lost.
     Nothing,
     /// Write this Machine, which waits for approval.
     Note(Value),
-    /// Write this Machine, by this token.
+    /// Write this Machine and use this token.
     Admit(Value, Arc<Record>),
 }
 
 impl Pipeline {
-    /// Makes the token that stands for the config's, once in a cluster's life. Asks nobody if that was done.
+    /// Creates the JoinToken for the config's token, once per cluster. Afterwards this is a local check.
     ///
     /// # Errors
-    /// The store's; it is to be tried again.
+    /// Returns store errors. The caller should retry.
     pub async fn found_token(&self) -> Result<(), Status> {
         let target = self.collection(&resources::JOIN_TOKENS, "")?;
         while self.store.local().get(FOUNDED).is_none() {
@@ -127,10 +126,10 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Gives a machine the Machine of its name, with its key in it. Asking again does no harm, and costs no further use.
+    /// Admits a machine by writing its Machine with its key. Idempotent: a retry does not use the token again.
     ///
     /// # Errors
-    /// It is not in, or not yet.
+    /// Fails if the machine is rejected or pending approval.
     pub async fn admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
         self.found_token().await?;
         let target = self.collection(&resources::MACHINES, "")?;
@@ -162,7 +161,7 @@ impl Pipeline {
     }
 }
 
-/// `present`: the Machine of the name that is asked for.
+/// `present` is the existing Machine with the requested name.
 fn decide(
     application: &JoinAttempt,
     present: Option<Value>,
@@ -206,11 +205,11 @@ fn decide(
             }
         }
     }
-    // That a stranger has asked to be let in under the name counts for nothing.
+    // Discard an unapproved join request for the same name.
     if !is_approved {
         spec(&mut machine).remove("newcomer");
     }
-    // Of a Machine that an administrator has made beforehand, the vote is the administrator's word.
+    // If an administrator pre-created the Machine, its voting setting stands.
     let votes = application.may_vote && str_at(&token, &["spec", "right"]) == Some(VOTER);
     if votes && (is_new || has_asked) {
         spec(&mut machine).entry("voting").or_insert_with(|| json!(VoterEligibility::Allowed));
@@ -231,7 +230,7 @@ fn find_token(application: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Va
     tokens.find(|(_, token)| str_at(token, &["spec", "publicKey"]) == Some(&key))
 }
 
-/// A token for any number of machines is not written, so that thousands can come by it at once.
+/// Counts one use of a token. Unlimited tokens are not written, so thousands of machines can join concurrently.
 fn spend(record: &Record, write: &mut PendingWrite) {
     write.rest_on(record);
     let mut token = parse(record);
@@ -242,7 +241,7 @@ fn spend(record: &Record, write: &mut PendingWrite) {
     }
 }
 
-/// Adds to the change of an object what follows if a machine is out by it, or is not expelled any more. Its tokens stay revoked then.
+/// Adds the side effects of removing, expelling or readmitting a machine. Revoked tokens stay revoked.
 pub(super) fn settle(
     resource: &GroupResource,
     (old, new): (Option<&Value>, Option<&Value>),
@@ -255,7 +254,7 @@ pub(super) fn settle(
         (false, None) => "removed",
         (false, Some(true)) => "expelled",
         (true, Some(false)) => return write.delete(removed_key(key)),
-        // Its tokens were revoked then, or by a version that had none.
+        // Skip if already barred: the tokens were revoked then, unless a release without tokens expelled it.
         (true, None) if view.get(&removed_key(key)).is_none() => "expelled",
         (false, Some(false)) | (true, Some(true) | None) => return,
     };
@@ -280,7 +279,7 @@ pub(super) fn settle(
     }
 }
 
-/// How many Machines wait to be let in.
+/// Returns the number of Machines pending approval.
 #[must_use]
 pub fn waiting(view: &View) -> usize {
     let prefix = ObjectKey::prefix(&resources::MACHINES, None);
@@ -289,7 +288,7 @@ pub fn waiting(view: &View) -> usize {
     likely.map(|record| parse(record)).filter(waits).count()
 }
 
-/// Searching the text of thousands is much cheaper than reading it.
+/// Substring prefilter, much cheaper than parsing thousands of records.
 fn mentions(record: &Record, words: &str) -> bool {
     str::from_utf8(&record.value).is_ok_and(|text| text.contains(words))
 }
@@ -319,7 +318,7 @@ fn token_key(name: &str) -> Arc<str> {
     ObjectKey::new(resources::JOIN_TOKENS, "", name).storage_key().into()
 }
 
-/// `key`: in base64, as a Machine has it.
+/// `key` is base64, as in a Machine.
 fn removed_key(key: &str) -> Arc<str> {
     format!("{REMOVED}{key}").into()
 }

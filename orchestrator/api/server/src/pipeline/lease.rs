@@ -1,6 +1,6 @@
-//! Leases of nodes, which are renewed without a write: a heartbeat stays in memory, and whoever reads the Lease is told the last.
+//! Node Leases, renewed without writes. Heartbeats stay in memory, and reads report the latest one.
 //!
-//! A watch tells what is stored, so it is silent while nodes live: nothing is written.
+//! Watches report only stored changes, so they see no renewals.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Pipeline, ServedObject};
 
 impl Pipeline {
-    /// The same, renewed when its node was heard last, if it is the Lease of a node that was.
+    /// Sets a node Lease's renew time to the last heartbeat. Other objects are unchanged.
     pub(super) fn renewed(&self, resource: &Arc<Resource>, served: ServedObject) -> ServedObject {
         let Some(beats) =
             self.beats.as_ref().filter(|_| *resource.stored_as() == resources::LEASES)

@@ -1,8 +1,8 @@
-//! `metadata.managedFields` of what is written: who says that it is theirs.
+//! Field manager step of the pipeline, which updates `metadata.managedFields` on writes.
 //!
-//! Whose a field is follows from what was asked for, not from what the server adds to it: defaults are the client's, addresses and what
-//! admission sets are nobody's. What the cluster itself writes is told apart from that no more finely than by the part, which costs next
-//! to nothing ([`compact_managers`]). An object whose managers were taken away by a user has none until it is applied.
+//! Ownership follows the request: the client owns defaults, while allocated addresses and admission changes have no owner. The cluster's
+//! own writes are tracked only per subresource, which is nearly free ([`compact_managers`]). If a user clears the managed fields, tracking
+//! stays off until the next apply.
 
 use podium_types::object;
 use podium_types::resource::ResourceDefinition;
@@ -14,16 +14,16 @@ use crate::patch::{FieldManager, Managers, compact_managers, differ};
 
 const FIELD: &str = "managedFields";
 
-/// Who owns what of an object that is being written.
+/// Field ownership of an object being written.
 pub(super) enum Owners {
-    /// As it is to stand in the object.
+    /// Entries that are ready to store.
     Noted(Option<Value>),
-    /// To be noted in the shortest way that says it.
+    /// Entries to store in the most compact lossless form.
     Known(Managers),
 }
 
 impl Owners {
-    /// Those of an object that admission has changed: a note in brief that was kept would give what it added to somebody.
+    /// Expands compact entries after an admission mutation, since they would claim the added fields.
     pub(super) fn of_mutated(
         self,
         user: &User,
@@ -38,7 +38,7 @@ impl Owners {
         }
     }
 
-    /// Notes them in the finished object.
+    /// Writes the entries into the final object.
     pub(super) fn note(self, definition: &ResourceDefinition, object: &mut Value) {
         let noted = match self {
             Self::Noted(noted) => noted,
@@ -48,28 +48,28 @@ impl Owners {
     }
 }
 
-/// Makes an object say who its managers are.
+/// Sets an object's managed fields.
 pub(super) fn note(object: &mut Value, noted: Option<Value>) {
     object::set_metadata(object, FIELD, noted);
 }
 
-/// Takes out what a client says of managers.
+/// Removes and returns client-supplied managed fields.
 pub(super) fn take(object: &mut Value) -> Option<Value> {
     object::metadata_mut(object).remove(FIELD)
 }
 
-/// Makes what a client sees of a stored object say in full who its managers are.
+/// Sets the full managed fields of `stored` on its client view.
 pub(super) fn tell(definition: &ResourceDefinition, stored: &Value, present: &mut Value) {
     let managers = compact_managers::managers_of(definition, stored);
     note(present, managers.to_json(definition.forms[0].kind.api_version()));
 }
 
-/// What stands in an object.
+/// Returns an object's raw managed fields.
 pub(super) fn noted(object: &Value) -> Option<&Value> {
     object.get("metadata")?.get(FIELD)
 }
 
-/// Who writes, by what they call themselves; the parts of the cluster are called as Kubernetes calls them.
+/// Returns the field manager name. Internal components use their Kubernetes names.
 pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
     match options.manager.as_str() {
         "" if user.name.starts_with(NODE_PREFIX) && user.is_cluster() => "kubelet",
@@ -80,7 +80,7 @@ pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
 }
 
 impl Pipeline {
-    /// The managers of a new object: `asked` is what the client wrote, with defaults, `object` what has become of it.
+    /// Returns the managers of a new object. `asked` is the defaulted request and `object` the result.
     pub(super) fn owners_of_new(
         &self,
         user: &User,
@@ -97,7 +97,7 @@ impl Pipeline {
         compact_managers::noted_of_new(definition, &author, asked, object)
     }
 
-    /// The managers behind a change from `stored` to `object`; `sent` is what the client says that they are.
+    /// Returns the managers after a change from `stored` to `object`. `sent` holds client-supplied managed fields.
     pub(super) fn owners_of_change(
         &self,
         user: &User,
@@ -117,7 +117,7 @@ impl Pipeline {
         {
             return Owners::Noted(Some(touched));
         }
-        // Only the object itself takes word of managers.
+        // Client-supplied managed fields apply only on the main resource.
         let sent = sent
             .filter(|sent| author.part.is_empty() && !user.is_cluster() && Some(sent) != present);
         if sent.as_ref().is_some_and(is_reset) {
@@ -139,7 +139,7 @@ impl Pipeline {
     }
 }
 
-/// Whether this is how clients take managers away: no entries, or one that says nothing.
+/// Returns true if the client clears the managed fields, with no entries or one empty entry.
 fn is_reset(sent: &Value) -> bool {
     match sent.as_array().map(Vec::as_slice) {
         Some([]) => true,
@@ -148,7 +148,7 @@ fn is_reset(sent: &Value) -> bool {
     }
 }
 
-/// By how many bytes an object has grown; what is noted of its managers is not counted.
+/// Returns an object's growth in bytes, excluding managed fields.
 pub(super) fn growth(encoded: &[u8], before: &[u8], draft: &Value, stored: &Value) -> usize {
     let more = encoded.len().saturating_sub(before.len());
     let notes = |object| noted(object).map_or(0, |noted| noted.to_string().len());

@@ -1,7 +1,7 @@
-//! The ports that Services have on every node, from 30000 to 32767.
+//! NodePort allocator for the range 30000 to 32767.
 //!
-//! A number belongs to one Service, whatever the protocol. Two ports of a Service with the same number and different
-//! protocols share it, as DNS wants it. The port on which nodes answer a balancer's health checks is one of them, and shared with none.
+//! A port number belongs to one Service across all protocols. Service ports with the same number and different protocols share a node port,
+//! as DNS requires. The health check node port comes from the same range and is never shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::allocation::invalid;
 
 const FIRST: u16 = 30_000;
 const LAST: u16 = 32_767;
-/// Those in front are given by themselves only when the others are gone: they are better left to those who ask for them.
+/// Start of the dynamic band. Lower ports are kept for explicit requests and allocated last.
 const FIRST_DYNAMIC: u16 = 30_086;
 
 const HEALTH_PORT: &str = "healthCheckNodePort";
@@ -31,7 +31,7 @@ fn may_have(spec: &Value) -> bool {
     matches!(object::str_at(spec, &["type"]), Some("NodePort" | "LoadBalancer"))
 }
 
-/// The numbers that a Service has.
+/// Returns a Service's node ports.
 pub(super) fn of(spec: &Value) -> impl Iterator<Item = u64> {
     let ports = if may_have(spec) { object::list_at(spec, &["ports"]) } else { &[] };
     let health = spec[HEALTH_PORT].as_u64().filter(|_| needs_health_port(spec));
@@ -42,8 +42,7 @@ fn number(port: &Value) -> u64 {
     port.get("nodePort").and_then(Value::as_u64).unwrap_or_default()
 }
 
-/// Gives every port of a Service that wants one a number on the nodes, and checks those that it names. `is_free` says whether
-/// nobody else has a number.
+/// Allocates missing node ports and validates specified ones. `is_free` tests that no other Service has a port.
 pub(super) fn fill(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
     let mut causes = fill_ports(spec, random, &is_free);
     if needs_health_port(spec) {
@@ -111,7 +110,7 @@ fn own_port(port: &Value) -> u64 {
     port.get("port").and_then(Value::as_u64).unwrap_or_default()
 }
 
-/// All numbers, in the order in which they are given.
+/// Returns all ports in allocation order.
 #[allow(clippy::arithmetic_side_effects, reason = "the offset is within the constant range")]
 fn numbers(random: u128) -> impl Iterator<Item = u16> {
     let start = FIRST_DYNAMIC + (random % u128::from(LAST - FIRST_DYNAMIC + 1)) as u16;
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn every_port_gets_a_number_of_its_own() {
+    fn each_port_gets_a_distinct_node_port() {
         let mut spec = service("NodePort", json!([{"port": 80}, {"port": 81}, {"port": 82}]));
         assert!(fill(&mut spec, 2681, |port| port != 32_767).is_empty());
         let numbers: Vec<u64> = of(&spec).collect();
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn named_ones_are_checked_and_the_first_come_last() {
+    fn explicit_ports_are_validated_and_static_band_is_used_last() {
         let message = |number: u64, free: bool| {
             let mut spec = service("NodePort", json!([{"port": 80, "nodePort": number}]));
             fill(&mut spec, 0, |_| free)
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_balancer_that_keeps_traffic_local_gets_a_health_port_of_its_own() {
+    fn local_load_balancer_gets_a_separate_health_check_port() {
         let mut spec = service("LoadBalancer", json!([{"port": 80}]));
         spec["externalTrafficPolicy"] = json!("Local");
         for _ in 0..2 {
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_types_that_want_them_get_them() {
+    fn node_ports_depend_on_the_service_type() {
         let mut balanced = service("LoadBalancer", json!([{"port": 80}]));
         balanced["allocateLoadBalancerNodePorts"] = json!(false);
         for mut spec in [service("ClusterIP", json!([{"port": 80}])), balanced] {

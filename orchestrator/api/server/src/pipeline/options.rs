@@ -1,4 +1,4 @@
-//! What a request may ask for beside the object.
+//! Request options of the API verbs.
 
 use podium_types::Propagation;
 
@@ -11,25 +11,25 @@ pub use podium_types::schema::FieldValidation;
 pub struct WriteOptions {
     /// Do everything but write.
     pub dry_run: bool,
-    /// What to do about fields that the kind does not have.
+    /// Handling of unknown fields.
     pub field_validation: FieldValidation,
-    /// What the program calls itself that writes, for `metadata.managedFields`; empty if it does not say.
+    /// The field manager for `metadata.managedFields`. Empty if unspecified.
     pub manager: String,
 }
 
-/// How `resource_version` is meant.
+/// The `resourceVersionMatch` mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResourceVersionMatch {
-    /// As it was then.
+    /// The state at exactly that revision.
     Exact,
-    /// As it was then, or later.
+    /// The state at that revision or later.
     NotOlderThan,
 }
 
 /// Options of get.
 #[derive(Debug, Clone, Default)]
 pub struct ReadOptions {
-    /// Absent: the newest. 0: whatever this server has. Else: not older.
+    /// Absent: the latest state. 0: this server's local state. Otherwise: at least that revision.
     pub resource_version: Option<u64>,
 }
 
@@ -40,13 +40,13 @@ pub struct ListOptions {
     pub label_selector: String,
     /// `spec.nodeName=n1`
     pub field_selector: String,
-    /// At most so many objects; the answer says where to go on.
+    /// Page size. The response includes a continue token.
     pub limit: Option<usize>,
-    /// Where to go on.
+    /// The token from the previous page.
     pub continue_token: Option<String>,
-    /// Absent: the newest. 0: whatever this server has.
+    /// Absent: the latest state. 0: this server's local state.
     pub resource_version: Option<u64>,
-    /// How the version is meant; absent: not older than.
+    /// Defaults to `NotOlderThan`.
     pub resource_version_match: Option<ResourceVersionMatch>,
 }
 
@@ -57,18 +57,18 @@ pub struct WatchOptions {
     pub label_selector: String,
     /// As for a list.
     pub field_selector: String,
-    /// Events after this one. Absent or 0: first an event for each object that there is.
+    /// Start after this revision. Absent or 0: start with an event for each existing object.
     pub resource_version: Option<u64>,
     /// Has to be `NotOlderThan` with `send_initial_events`, and absent without.
     pub resource_version_match: Option<ResourceVersionMatch>,
-    /// First an event for each object, then (with bookmarks) one that says that these were all.
+    /// Start with an event for each object, followed by an end marker if bookmarks are allowed.
     pub send_initial_events: bool,
-    /// Whether the client takes bookmarks.
+    /// Whether the client accepts bookmarks.
     pub allow_bookmarks: bool,
 }
 
 impl WatchOptions {
-    /// Refuses combinations that mean nothing, in the words of Kubernetes.
+    /// Rejects invalid combinations with Kubernetes' messages.
     pub(super) fn check(&self) -> Result<(), Status> {
         let refuse = |message: &str| {
             let subject = "ListOptions.meta.k8s.io \"\"";
@@ -92,12 +92,12 @@ impl WatchOptions {
 pub struct DeleteOptions {
     /// Do everything but write.
     pub dry_run: bool,
-    /// How long a pod has to end; absent: what the pod says.
+    /// Overrides the pod's termination grace period.
     pub grace_period_seconds: Option<i64>,
-    /// Only this object, not another one of the same name.
+    /// UID precondition.
     pub uid: Option<String>,
-    /// Only if it is still at this version.
+    /// resourceVersion precondition.
     pub resource_version: Option<String>,
-    /// Absent: background, or what the object's finalizers already say.
+    /// Defaults to the policy in the object's finalizers, or else background.
     pub propagation: Option<Propagation>,
 }

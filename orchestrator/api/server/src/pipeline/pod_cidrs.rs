@@ -1,10 +1,10 @@
-//! Nodes' parts of the pod network: the config's, or the larger one of the PodNetwork.
+//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Uses the configured network or the larger PodNetwork.
 //!
-//! A small cluster gives the lowest part that is free, of the config's network first. A large one begins to look at a random place: that
-//! takes a few looks however many nodes there are, and machines that join at the same time do not want the same.
+//! A small cluster allocates the lowest free subnet, from the configured network first. A large one starts at a random subnet, which needs
+//! few probes at any size and avoids conflicts between concurrent joins.
 //!
-//! A part beyond the config's network is given on the PodNetwork as it is, and changes one key on which each change of the PodNetwork
-//! rests. So no node gets a part of a network that is made smaller at the same time.
+//! An allocation outside the configured network is guarded on the PodNetwork, and writes a key that guards every PodNetwork change. It
+//! therefore cannot race with shrinking the network.
 
 use std::sync::Arc;
 
@@ -21,28 +21,28 @@ use super::ip_families;
 use super::write::PendingWrite;
 
 const CLAIMS: &str = "/claims/pod-cidr/";
-/// Names the node that was the last to get a part beyond the config's network.
+/// Holds the last node that was allocated a subnet outside the configured network.
 const LAST_BEYOND: &str = "/claims/pod-network";
-/// Among so many nodes the lowest free part is looked for. It is what the usual network holds.
+/// Below this many nodes, allocation picks the lowest free subnet. It is the capacity of the default network.
 const FEW: usize = 256;
 
 /// Pod addresses, and how they are divided among nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodRange {
-    /// All of them, until a PodNetwork says more.
+    /// The cluster CIDR, unless a PodNetwork extends it.
     pub cidr: Cidr,
-    /// The prefix length of one node's part; not shorter than that of `cidr`.
+    /// The prefix length of a node's subnet; not shorter than that of `cidr`.
     pub node_prefix: u8,
 }
 
 impl PodRange {
-    /// All pod addresses that the cluster has in this view.
+    /// Returns the effective pod network.
     pub(crate) fn network(self, view: &View) -> Cidr {
         let record = view.get(&pod_network::key().storage_key());
         pod_network::in_force(self.cidr, record.map(|record| &record.value[..]))
     }
 
-    /// Every node's part of a network, from one of them on and round again.
+    /// Iterates over all node subnets, starting at `from` and wrapping around.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "the node prefix is validated, and `count` is not 0"
@@ -55,7 +55,7 @@ impl PodRange {
         places.map(move |place| Cidr::new(network.at(place as u32 * size), self.node_prefix))
     }
 
-    /// The parts in the order in which they are tried. `taken`: how many nodes have one, or [`FEW`] if more do.
+    /// Returns subnets in probe order. `taken` is the number allocated, capped at [`FEW`].
     fn offers(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
         let (first, from) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
         self.parts(self.cidr, 0).take(first).chain(self.parts(network, from))
@@ -66,19 +66,19 @@ impl PodRange {
         let is_free = |part: &Cidr| view.get(&claim(&part.to_string())).is_none();
         self.offers(network, taken, random).find(is_free).ok_or_else(|| {
             let why = format!(
-                "all pod addresses are given to nodes: {network} is full; a PodNetwork makes it larger, as `podium why pod-network` tells"
+                "cannot allocate a pod CIDR: {network} is full; a PodNetwork makes it larger, see `podium why pod-network`"
             );
             invalid("spec.podCIDRs", &Value::Null, &why)
         })
     }
 }
 
-/// The key that the node holds which has this part.
+/// Returns the claim key of a subnet.
 pub(super) fn claim(part: &str) -> String {
     format!("{CLAIMS}{part}")
 }
 
-/// The parts that nodes have in IPv4.
+/// Returns the allocated IPv4 subnets.
 pub(crate) fn given(view: &View) -> impl Iterator<Item = Cidr> {
     view.range(CLAIMS).filter_map(|record| part_of(&record.key))
 }
@@ -87,7 +87,7 @@ fn part_of(claim: &str) -> Option<Cidr> {
     claim.strip_prefix(CLAIMS)?.parse().ok().filter(|part: &Cidr| !part.is_ipv6())
 }
 
-/// Gives a Node a free part; one that it names must be free, or its own. A second one is the twin of the first in IPv6.
+/// Allocates a Node's pod CIDR, or checks that a specified one is free or its own. The IPv6 CIDR is derived from the IPv4 one.
 pub(super) fn fill(
     node: &mut Value,
     pods: PodRange,
@@ -130,7 +130,7 @@ fn twin(part: &Value, view: &View) -> Option<String> {
     Some(ip_families::ipv6_pods(view)?.twin(part.as_str()?.parse().ok()?)?.to_string())
 }
 
-/// Orders a transaction and changes of the network, if it is one of them, or if `owner` takes a part beyond the config's by it.
+/// Adds guards that serialize PodNetwork changes with allocations outside the configured network.
 pub(super) fn settle<'a>(
     pods: PodRange,
     (resource, owner): (&GroupResource, &Arc<str>),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_addresses_are_divided_from_the_lowest() {
+    fn pod_cidrs_are_allocated_lowest_first() {
         let pods = PodRange { cidr: cidr("10.244.0.0/16"), node_prefix: 24 };
         let parts = |network| pods.parts(cidr(network), 0).collect::<Vec<_>>();
         let all = parts("10.244.0.0/16");
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_nodes_find_their_parts_in_a_few_looks_each_and_the_last_one_is_found_too() {
+    fn large_cluster_allocates_in_few_probes_until_exhausted() {
         let pods = PodRange { cidr: cidr("10.244.0.0/16"), node_prefix: 24 };
         let (network, mut taken, mut looks) = (cidr("10.192.0.0/10"), BTreeSet::new(), 0);
         let mut random = 1_u128;

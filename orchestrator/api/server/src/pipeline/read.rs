@@ -1,7 +1,7 @@
-//! get and list.
+//! The get and list verbs.
 //!
-//! Without a resourceVersion a read is linearizable, or refused while nobody leads. With one it is not older than that; 0 is whatever is
-//! applied here. A list in pages is of one revision, named in the continue token, until that revision is forgotten.
+//! A read without a resourceVersion is linearizable and fails if there is no leader. With one, the result is at least that recent; 0 means
+//! local state. A paginated list uses the revision in its continue token until that is compacted.
 
 use std::sync::Arc;
 
@@ -20,20 +20,20 @@ use crate::authentication::User;
 use crate::crd_conversion::is_current;
 use crate::status::Status;
 
-/// Some or all objects of a resource.
+/// A list result.
 #[derive(Debug, Clone)]
 pub struct Listing {
-    /// In the order of namespace and name.
+    /// Sorted by namespace and name.
     pub items: Vec<ServedObject>,
-    /// What the list is of.
+    /// The revision of the list.
     pub revision: u64,
-    /// Where to go on; nothing if this was all.
+    /// `None` on the last page.
     pub continue_token: Option<String>,
-    /// How many come after, where that is known.
+    /// The number of remaining items, if known.
     pub remaining: Option<u64>,
 }
 
-/// Which objects of a resource are meant.
+/// Label and field selectors for a resource.
 #[derive(Debug, Clone)]
 pub(super) struct Selection {
     resource: Arc<Resource>,
@@ -55,22 +55,21 @@ impl Selection {
         Ok(Self { resource: Arc::clone(resource), labels, fields })
     }
 
-    /// Of what.
     pub(super) fn resource(&self) -> &Arc<Resource> {
         &self.resource
     }
 
-    /// Whether every object is meant.
+    /// Returns true if there are no selectors.
     pub(super) fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_empty()
     }
 
-    /// Whether a record is meant that holds its object as it is served.
+    /// Matches a record that is already in the served version.
     pub(super) fn matches(&self, record: &Arc<Record>) -> bool {
         self.looks_at(record, true)
     }
 
-    /// Whether any record is meant, as far as that can be said before it is converted.
+    /// Returns true if a record may match, as far as is known before conversion.
     pub(super) fn may_match(&self, record: &Arc<Record>) -> bool {
         self.looks_at(record, is_current(&self.resource, record))
     }
@@ -79,7 +78,7 @@ impl Selection {
         if self.is_everything() {
             return true;
         }
-        // Watches of one object are common, and most events are of others.
+        // Fast path: single-object watches are common, and most events are for other objects.
         let name = record.key.rsplit('/').next();
         if self.fields.exact("metadata.name").is_some_and(|wanted| Some(wanted) != name) {
             return false;
@@ -88,7 +87,7 @@ impl Selection {
         self.labels.matches(&object) && (!fields || self.fields.matches(&object))
     }
 
-    /// The keys among which the objects are.
+    /// Returns the store key prefix to scan.
     pub(super) fn prefix(&self, namespace: &str) -> String {
         let all = self.resource.namespaced() && namespace.is_empty();
         let namespace = if all { self.fields.exact("metadata.namespace") } else { Some(namespace) };
@@ -98,7 +97,7 @@ impl Selection {
         )
     }
 
-    /// The one object that can be meant.
+    /// Returns the store key if the selection can match only one object.
     fn only(&self, prefix: &str) -> Option<String> {
         let name = self.fields.exact("metadata.name")?;
         let whole_namespace = prefix.split('/').filter(|part| !part.is_empty()).count() == 4;
@@ -107,10 +106,10 @@ impl Selection {
 }
 
 impl Pipeline {
-    /// One object, or a part of it.
+    /// Gets an object or subresource.
     ///
     /// # Errors
-    /// 404, and those of the authorizer and the store.
+    /// 404, authorization errors and store errors.
     pub async fn get(
         &self,
         user: &User,
@@ -142,7 +141,7 @@ impl Pipeline {
         }
     }
 
-    /// The pod, or the machine, that a request for a stream (`verb` on a part like `log`) is about, for somebody who may make it.
+    /// Authorizes `verb` on a streaming subresource such as `log`, and returns its pod or Machine.
     ///
     /// # Errors
     /// As [`Pipeline::get`].
@@ -156,10 +155,10 @@ impl Pipeline {
         self.object(target).await
     }
 
-    /// An object for somebody who may do what it is needed for. While nobody leads, as it was last known.
+    /// Gets an object for an already authorized request. Without a leader, uses the last known state.
     ///
     /// # Errors
-    /// 404, and those of the store.
+    /// 404 and store errors.
     pub(crate) async fn object(&self, target: &Target<'_>) -> Result<Value, Status> {
         let view = self.view_or_last().await?;
         match view.get(&target.key()) {
@@ -170,10 +169,10 @@ impl Pipeline {
         }
     }
 
-    /// All objects of a resource in a namespace or everywhere, or a page of them.
+    /// Lists objects in one or all namespaces, optionally paginated.
     ///
     /// # Errors
-    /// 400 for selectors and tokens that make no sense, 410 for pages of a forgotten revision.
+    /// 400 for invalid selectors or tokens, 410 if the page's revision was compacted.
     pub async fn list(
         &self,
         user: &User,
@@ -224,7 +223,7 @@ impl Pipeline {
         }
     }
 
-    /// A view as options ask for it.
+    /// Returns a view that satisfies the resourceVersion options.
     pub(super) async fn view_for(
         &self,
         version: Option<u64>,
@@ -267,7 +266,7 @@ impl Pipeline {
     }
 }
 
-/// Refuses verbs that the resource, or the part of it, does not have.
+/// Rejects verbs that the resource or subresource does not support.
 pub(super) fn check_verb(target: &Target<'_>, verb: Verb) -> Result<(), Status> {
     let has = match &target.subresource {
         None => target.resource.has(verb),
@@ -309,7 +308,7 @@ fn page(
     page
 }
 
-/// The revision of a page is forgotten: says so, with a token for those who would rather go on than begin again.
+/// Builds the 410 for a compacted page, with a token for continuing inconsistently.
 fn expired_page(continuation: &ContinueToken) -> Status {
     let mut status = Status::expired(
         "The provided continue parameter is too old to display a consistent list result. You can start a new list \

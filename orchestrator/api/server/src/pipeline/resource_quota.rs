@@ -1,10 +1,9 @@
-//! What the ResourceQuotas of a namespace allow. Their `status.used` is exact at every revision: whatever adds an object, takes
-//! one away or changes what it takes writes the sum in the same transaction.
+//! ResourceQuota admission and accounting. `status.used` is exact at every revision, because each write updates it in the same transaction.
 //!
-//! Two writers at once cannot both pass a limit, as the quota is a guard of both. A quota that is new, or limits something else than
-//! before, has no such sum yet. It is counted by the next who writes in its namespace, at the latest, and at once by whoever made it.
-//! Nothing goes unseen meanwhile: a quota that is not counted writes its namespace again, which is a guard of all that changes
-//! what is there, so whoever did not see the quota is refused and looks again; and whoever sees it writes it.
+//! The quota guards those transactions, so concurrent writes cannot jointly exceed a limit. A new or changed quota has no usage yet. Its
+//! writer computes the usage immediately, or else the next write in the namespace does. No change is missed in between: writing an
+//! uncounted quota also rewrites the Namespace, which guards every usage change. A write that did not see the quota therefore retries, and
+//! a write that sees it updates it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -24,16 +23,16 @@ use super::{MOST_ATTEMPTS, Pipeline, Target};
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// Who writes where a quota counts waits for those before: their guards would only refuse each other. Nothing but the store
-/// keeps anybody waiting: whoever admits an object may write others meanwhile.
+/// Per-namespace locks that serialize writes under a quota, which would otherwise conflict. A lock is held only while waiting for the
+/// store, because admission may write other objects.
 #[derive(Debug, Clone, Default)]
 pub(super) struct QuotaLocks(Arc<StdMutex<HashMap<String, Arc<Mutex<()>>>>>);
 
-/// Held until the write is done; `None` where nothing is counted.
+/// Lock guard, held until the write completes. `None` in namespaces without quotas.
 pub(super) type QuotaGuard = Option<OwnedMutexGuard<()>>;
 
 impl QuotaLocks {
-    /// Waits if the namespace has quotas.
+    /// Takes the namespace's lock if it has quotas.
     pub(super) async fn take(&self, state: &View, namespace: &str) -> QuotaGuard {
         if namespace.is_empty() || state.range(&quota::prefix(namespace)).next().is_none() {
             return None;
@@ -55,10 +54,10 @@ struct Quota {
 }
 
 impl Pipeline {
-    /// Adds to a write what it changes in the books of its namespace. A transaction changes those of one namespace only.
+    /// Adds quota usage updates to a write. A transaction may change the quotas of only one namespace.
     ///
     /// # Errors
-    /// 403 if the object takes more than before, and more than there is.
+    /// 403 if usage increases beyond a limit.
     pub(super) async fn charge(
         &self,
         target: &Target<'_>,
@@ -110,7 +109,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Counts the quotas of a namespace that are not counted yet. If that fails, the next who writes there does it.
+    /// Computes usage for a namespace's uncounted quotas. On failure, the next write in the namespace does it.
     pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
         for _ in 0..MOST_ATTEMPTS {
             let mut write = PendingWrite::default();
@@ -133,7 +132,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// A quota as it is stored, or as the transaction writes it so far; counted if it was not.
+    /// Returns a quota including this transaction's changes, computing its usage if missing.
     fn quota(&self, record: &Record, write: &PendingWrite, view: &View) -> Quota {
         let written = write.value(&record.key).and_then(|value| serde_json::from_slice(value).ok());
         let mut object = written.unwrap_or_else(|| parse(record));
@@ -145,7 +144,7 @@ impl Pipeline {
         Quota { object, used, changed }
     }
 
-    /// Gives a quota its status, of all that is there.
+    /// Computes a quota's status from all existing objects.
     fn count(&self, view: &View, quota: &mut Value) {
         let spec = object::at(quota, &["spec"]);
         let limits = object::at(spec, &["hard"]);
@@ -165,8 +164,8 @@ impl Pipeline {
     }
 }
 
-/// Keeps the status of a quota that limits what it did; any other has to be counted. Who writes a status (`is_status`) is believed the
-/// limits in it, until the next count.
+/// Keeps a quota's status if its spec is unchanged, and otherwise clears it for recounting. Limits set by a status write (`is_status`) stay
+/// until the next count.
 pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
     let limits = object::at(new, &["status", "hard"]).clone();
     let mut status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };
@@ -189,7 +188,7 @@ impl Quota {
         canonical::encode(&self.object)
     }
 
-    /// An object comes, goes or changes.
+    /// Accounts for the creation, update or deletion of an object.
     fn change(
         &mut self,
         resource: &GroupResource,
@@ -220,7 +219,7 @@ impl Quota {
                 more.insert(name.clone(), of(&after) - of(&before));
             }
         }
-        // A status that takes more tells of a size that was allowed once, and that the pod has.
+        // A status update that raises usage reports a size that was admitted earlier and that the pod already has.
         let is_asked_for = old.zip(new).is_none_or(|(old, new)| old["spec"] != new["spec"]);
         if !more.is_empty() && is_asked_for {
             let of = |amounts: &ResourceAmounts| {

@@ -1,4 +1,5 @@
-//! Reviews: objects that ask what their maker is or may do, or whose a token is. They are answered in their status, and not stored.
+//! Review APIs: SubjectAccessReview and its variants, SelfSubjectRulesReview, SelfSubjectReview and TokenReview. The result is returned in
+//! the status and not stored.
 
 use std::sync::Arc;
 
@@ -87,7 +88,7 @@ impl Pipeline {
         })
     }
 
-    /// What is served under these names, in whatever version. Who may do everything may also do it to what is not served.
+    /// Returns the named resource in any version. Unserved names get a placeholder, which wildcard permissions still match.
     pub(crate) fn resource_of(&self, group: &str, name: &str) -> Arc<Resource> {
         let served = self.resources();
         let mut served = served.all();
@@ -115,7 +116,7 @@ impl CelAuthorizer for AdmissionRequest<'_> {
     }
 }
 
-/// Whom a review is about that is not about its maker.
+/// Returns the user that a SubjectAccessReview specifies.
 fn subject_of(spec: &Value, target: &Target<'_>) -> Result<User, Status> {
     let texts = |list: &Value| -> Vec<String> {
         let list = list.as_array().into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The number of replicas of an object, as an object of its own. Built-in kinds have it in `spec.replicas`; custom ones say where.
+//! The scale subresource. Built-in kinds use `spec.replicas`; CRDs specify the path.
 
 use podium_types::crd::{self, Scale};
 use podium_types::object;
@@ -32,7 +32,7 @@ pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
     })
 }
 
-/// The same for somebody who reads it: an object that does not say how many it wants has not asked for none.
+/// Returns the Scale for a read. A missing replicas field is an error, not zero.
 pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<Value, Status> {
     match paths(definition).map(|paths| &paths.wanted_path) {
         Some(path) if Scale::read(object, path).is_null() => {
@@ -42,7 +42,7 @@ pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<V
     }
 }
 
-/// The object with the number of replicas of a Scale.
+/// Returns the object with a Scale's replica count.
 pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
@@ -50,7 +50,7 @@ pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value
     object
 }
 
-/// What somebody says of the object who applies a Scale.
+/// Converts an applied Scale into an applied configuration of its parent.
 pub(super) fn said(definition: &ResourceDefinition, scale: &Value) -> Value {
     let mut object = json!({"metadata": scale["metadata"], "spec": {}});
     if let Some(replicas) = object::i64_at(scale, &["spec", "replicas"]) {
@@ -74,7 +74,7 @@ fn paths(definition: &ResourceDefinition) -> Option<&Scale> {
 
 fn selector(object: &Value) -> String {
     let selector = object::at(object, &["spec", "selector"]);
-    // That of a ReplicationController is a plain map.
+    // A ReplicationController's selector is a plain map.
     let is_plain = selector.as_object().is_some_and(|map| map.values().any(Value::is_string));
     let selector = if is_plain {
         Ok(LabelSelector::from_map(selector))

@@ -1,4 +1,4 @@
-//! An object on its way out.
+//! Lazily decoded response objects.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::splice;
 
-/// An object of a resource in its served form: read only when somebody has to look into it.
+/// An object in its served version, parsed only on demand.
 #[derive(Debug, Clone)]
 pub struct ServedObject {
     resource: Arc<Resource>,
@@ -18,21 +18,21 @@ pub struct ServedObject {
 
 #[derive(Debug, Clone)]
 enum Form {
-    /// As stored, to be shown at this revision.
+    /// A stored record and the resourceVersion to report.
     Stored(Arc<Record>, Revision),
-    /// Made here.
+    /// An object built in memory.
     Made(Arc<Value>),
 }
 
 impl ServedObject {
-    /// What a record holds, at its own revision.
+    /// Wraps a record at its own revision.
     #[must_use]
     pub(super) fn record(resource: Arc<Resource>, record: Arc<Record>) -> Self {
         let revision = record.mod_revision;
         Self { resource, form: Form::Stored(record, revision) }
     }
 
-    /// What a record held when it was removed, or left a selection, at that revision.
+    /// Wraps the last state of a record that was deleted or left a selection at `revision`.
     pub(super) fn at(resource: Arc<Resource>, record: Arc<Record>, revision: Revision) -> Self {
         Self { resource, form: Form::Stored(record, revision) }
     }
@@ -43,13 +43,12 @@ impl ServedObject {
         Self { resource, form: Form::Made(Arc::new(object)) }
     }
 
-    /// What it is of.
     #[must_use]
     pub fn resource(&self) -> &Arc<Resource> {
         &self.resource
     }
 
-    /// What it takes in the store; nothing of what was made here.
+    /// Returns the stored size, or 0 for an object built in memory.
     #[must_use]
     pub fn stored_bytes(&self) -> usize {
         match &self.form {
@@ -58,8 +57,7 @@ impl ServedObject {
         }
     }
 
-    /// The object, for parts of this program: who its managers are may be told in brief. Empty if the stored bytes are not JSON,
-    /// which only a damaged store has.
+    /// Parses the object for internal use; managed fields may be compact. Empty if the store is corrupt and the bytes are not JSON.
     #[must_use]
     pub fn value(&self) -> Value {
         match &self.form {
@@ -75,7 +73,7 @@ impl ServedObject {
         }
     }
 
-    /// The same as bytes, for nodes.
+    /// Serializes the object for nodes; managed fields may be compact.
     #[must_use]
     pub fn brief_json(&self) -> Bytes {
         if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
@@ -86,7 +84,7 @@ impl ServedObject {
         self.value().to_string().into()
     }
 
-    /// The object as clients see it; copied, not read, where the stored form is the served one.
+    /// Serializes the object for clients. Avoids parsing if no conversion is needed.
     #[must_use]
     pub fn json(&self) -> Bytes {
         if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
@@ -101,7 +99,7 @@ impl ServedObject {
         splice::served(text.as_bytes(), None, &self.resource).map_or(text.into(), Bytes::from)
     }
 
-    /// Its metadata, likewise.
+    /// Serializes the object's metadata for clients.
     #[must_use]
     pub fn metadata_json(&self) -> Bytes {
         let whole = self.json();

@@ -1,4 +1,5 @@
-//! Who may decide on requests for certificates, or say whom to trust: whoever may write the object, and speak for its signer.
+//! Signer authorization for certificate requests and ClusterTrustBundles. Approving, signing and attesting need permission on the signer as
+//! well as the object.
 
 use podium_types::kind::resources;
 use podium_types::kinds::certificates::certificate_signing_request::APPROVAL;
@@ -11,7 +12,7 @@ use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Refuses to approve, sign or attest for a signer that the user may not speak for. Everything else it lets pass.
+    /// Rejects an approve, sign or attest without permission on the signer. Other writes pass.
     pub(super) async fn authorize_signer(
         &self,
         user: &User,
@@ -37,7 +38,7 @@ impl Pipeline {
     }
 }
 
-/// What a write does in the name of a signer, and to what.
+/// Returns the signer verb that a write needs, and the noun for its message.
 fn deed(
     target: &Target<'_>,
     stored: Option<&Value>,
@@ -45,7 +46,8 @@ fn deed(
 ) -> Option<(&'static str, &'static str)> {
     let resource = target.resource.stored_as();
     if *resource == resources::CLUSTER_TRUST_BUNDLES {
-        // Owners and finalizers are tended by those who speak for no signer. Labels decide which pods get the bundle.
+        // Controllers without signer permissions manage owners and finalizers. Labels are protected because they select the bundle for
+        // pods.
         let said: [&[&str]; 3] = [&["spec"], &["metadata", "labels"], &["metadata", "annotations"]];
         let is_same = |old| said.iter().all(|path| object::at(old, path) == object::at(new, path));
         return (!stored.is_some_and(is_same)).then_some(("attest", "bundles"));

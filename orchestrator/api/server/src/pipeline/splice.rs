@@ -1,14 +1,14 @@
-//! Making stored bytes what clients see, without reading them.
+//! Byte-level splicing that turns stored JSON into responses without parsing it.
 //!
-//! Objects are stored as canonical JSON without a resourceVersion, and most with managers in brief. A list of thousands of objects, or
-//! an event for hundreds of watchers, is so served by copying.
+//! Objects are stored as canonical JSON without a resourceVersion, usually with compact managed fields. Splicing serves large lists and
+//! widely watched events by copying.
 
 use podium_types::Resource;
 
 use crate::patch::compact_managers;
 
-/// The bytes with `"resourceVersion"` (if one is given) as the first field of the top-level `metadata`, and managers in full; `None`
-/// if there is no such object.
+/// Inserts `"resourceVersion"` (if given) at the start of the top-level `metadata` and expands managed fields. Returns `None` if there is
+/// no metadata.
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
     let (mut out, metadata) = up_to_version(bytes, revision)?;
     let mut rest = metadata;
@@ -30,14 +30,14 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
     Some(out)
 }
 
-/// The same with managers as they are stored.
+/// Inserts the resourceVersion and leaves managed fields as stored.
 pub(super) fn in_brief(bytes: &[u8], revision: u64) -> Option<Vec<u8>> {
     let (mut out, rest) = up_to_version(bytes, Some(revision))?;
     out.extend_from_slice(&bytes[rest..]);
     Some(out)
 }
 
-/// How both begin, and where in the bytes they go on.
+/// Returns the output up to the resourceVersion, and the input offset to continue from.
 fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)> {
     let metadata = behind(bytes, 1, b"\"metadata\":{")?;
     let version =
@@ -56,8 +56,8 @@ pub(super) fn metadata(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(start..start + length(&bytes[start..])?)
 }
 
-/// The index behind a field of the object whose brace is before `start`. `field` is as much of it as is known: its name in quotes, the
-/// colon, and how its value begins.
+/// Returns the offset after `field` in the object whose brace precedes `start`. `field` is the quoted name, the colon and any known start
+/// of the value.
 fn behind(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     let mut depth = 0_usize;
     let mut at = start;
@@ -80,7 +80,7 @@ fn behind(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     None
 }
 
-/// The length of the object or list with which the bytes begin.
+/// Returns the length of the leading object or list.
 fn length(bytes: &[u8]) -> Option<usize> {
     let (mut depth, mut at) = (0_usize, 0);
     loop {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_in_brief_are_told_in_full() {
+    fn compact_managed_fields_are_expanded() {
         let object = json!({
             "apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": "n"}, "status": {"phase": "Running"},
             "metadata": {"name": "p", "creationTimestamp": "2026-11-21T10:00:00Z", "labels": {"a": "]"},

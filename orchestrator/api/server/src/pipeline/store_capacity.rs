@@ -1,11 +1,11 @@
-//! How full the store may become, and by whom.
+//! Storage quota enforcement (like etcd's space quota and NOSPACE alarm).
 //!
-//! The store lives in the memory of every voter, so there is an end to what it takes. What users ask for ends at the quota. What
-//! the cluster notes about it (statuses, bindings, addresses) may go on into a reserve, so that a full cluster works and can be
-//! emptied; whatever deletes is never refused. Events end before all else, or who makes many keeps everybody else from writing.
+//! Every voter holds the store in memory. User writes stop at the quota. The cluster's own updates (statuses, bindings, addresses) may use
+//! a reserve, so a full cluster keeps working and can be cleaned up. Deletes are never rejected. Events have the lowest limit, so that a
+//! flood of them cannot block other writes.
 //!
-//! It is the store that decides, by the guard `Bytes` of the transaction, so servers that write at once cannot pass the quota
-//! together. Here is what the guard says, and what people are told.
+//! The store enforces the limit with the transaction's `Bytes` guard, so concurrent servers cannot jointly exceed it. This module chooses
+//! the limit and reports the state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,19 +17,19 @@ use podium_types::kind::resources;
 use crate::authentication::User;
 use crate::status::{Status, mebibytes};
 
-/// An object that grows by no more may do so beyond the quota: a change of scale, a finalizer that goes and raises the generation.
+/// Growth allowed beyond the quota, as for scaling or a finalizer removal that increments the generation.
 const SMALL_BYTES: usize = 256;
 
-/// How an object changes.
+/// The size change caused by a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Growth {
-    /// It is new.
+    /// A new object.
     New,
-    /// It becomes larger by so much, or by nothing.
+    /// Growth of an existing object in bytes, possibly zero.
     By(usize),
 }
 
-/// The most bytes that the store may hold behind such a write; none for what always finds room.
+/// Returns the maximum store size after such a write, or `None` if it is always allowed.
 pub(super) fn limit(
     quota: u64,
     user: &User,
@@ -38,7 +38,7 @@ pub(super) fn limit(
 ) -> Option<u64> {
     let reserve = quota.saturating_add(quota / 4);
     let is_own = user.is_cluster();
-    // Controllers make these because users want them.
+    // Controllers create these on behalf of users.
     let is_wanted = [
         resources::PODS,
         resources::REPLICA_SETS,
@@ -48,7 +48,7 @@ pub(super) fn limit(
     .contains(resource);
     match growth {
         _ if *resource == resources::EVENTS => Some((quota / 4).saturating_mul(3)),
-        // Nodes make these, and one that makes many must not keep everybody else from writing either.
+        // Nodes create these, and a flood from one must not block other writes.
         Growth::New if *resource == resources::POD_CERTIFICATE_REQUESTS => {
             Some((quota / 8).saturating_mul(7))
         }
@@ -59,19 +59,19 @@ pub(super) fn limit(
     }
 }
 
-/// How much room there is, as people are told.
+/// The reported fill level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum Level {
     #[default]
     Ample,
     /// Nine tenths of the quota are used.
     Scarce,
-    /// Something was refused, or would be.
+    /// Writes are or would be rejected.
     Full,
 }
 
 impl Level {
-    /// What follows when so much is used. Something has to go before the alarm does.
+    /// Returns the next level. The alarm clears only after usage drops (hysteresis).
     fn next(self, used: u64, quota: u64) -> Self {
         match used {
             _ if used >= quota => Self::Full,
@@ -82,31 +82,31 @@ impl Level {
     }
 }
 
-/// What is known of the room. Clones share it.
+/// Quota alarm state, shared between clones.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CapacityAlarm(Arc<Mutex<ReportedLevel>>);
 
 #[derive(Debug, Default)]
 struct ReportedLevel {
     level: Level,
-    /// What took most of the room…
+    /// Description of the largest resources.
     largest: String,
-    /// …when so much was used.
+    /// Store size when `largest` was computed.
     counted_at: u64,
 }
 
 impl CapacityAlarm {
-    /// Whether users' objects are refused.
+    /// Returns true if user writes are rejected.
     pub(super) fn is_full(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).level == Level::Full
     }
 
-    /// Looks at the room behind a write, and logs what changes.
+    /// Updates the alarm after a write and logs transitions.
     pub(super) fn look(&self, view: &View, quota: u64) {
         self.settle(view, quota, false);
     }
 
-    /// The answer to a write for which there is no room below its limit.
+    /// Builds the error for a write that exceeds its limit.
     pub(super) fn refuse(&self, view: &View, quota: u64, limit: u64) -> Status {
         let largest = self.settle(view, quota, limit >= quota);
         Status::store_full(view.bytes() as u64, limit, &largest)
@@ -117,7 +117,7 @@ impl CapacityAlarm {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let level = if is_refused { Level::Full } else { told.level.next(used, quota) };
         let before = std::mem::replace(&mut told.level, level);
-        // All keys are looked at, so only when it may have become another answer.
+        // This scans all keys, so recompute only after a significant change.
         if level > Level::Ample && used.abs_diff(told.counted_at) > quota / 16 {
             told.largest = largest(view);
             told.counted_at = used;
@@ -144,11 +144,11 @@ impl CapacityAlarm {
     }
 }
 
-/// The three resources that take most: `secrets (20.1 MiB), events (9.0 MiB)`.
+/// Describes the three largest resources: `secrets (20.1 MiB), events (9.0 MiB)`.
 fn largest(view: &View) -> String {
     let mut sums = BTreeMap::<&str, u64>::new();
     for record in view.range("") {
-        // /registry/GROUP/RESOURCE/…; what is no object has other keys.
+        // Object keys are /registry/GROUP/RESOURCE/…. Other keys have different forms.
         let resource = record.key.split('/').nth(3).unwrap_or("others");
         let total = sums.entry(resource).or_default();
         *total = total.saturating_add(record.value.len() as u64);
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_cluster_notes_has_room_when_users_have_none() {
+    fn cluster_updates_use_the_reserve_when_the_quota_is_full() {
         let (admin, controller) = (User::admin(), User::system("controller:replicaset"));
         let node = User::node("n1", None);
         for (user, resource, growth, expected) in [
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_ends_only_when_something_has_gone() {
+    fn alarm_clears_only_after_usage_drops() {
         let mut level = Level::Ample;
         let levels = [50, 89, 91, 85, 79, 95, 100, 95, 89, 85, 50].map(|used| {
             level = level.next(used, 100);

@@ -1,6 +1,6 @@
-//! Giving tokens of ServiceAccounts, and saying whose they are.
+//! TokenRequest and TokenReview for service account tokens.
 //!
-//! A token is signed, not stored: no transaction is made, and none is needed. So pods get theirs while nobody leads, too.
+//! Tokens are signed, not stored, so pods can obtain them even without a leader.
 
 use std::sync::Arc;
 
@@ -25,11 +25,11 @@ use crate::pipeline::admission_chain::{
 };
 use crate::status::Status;
 
-/// The life of a token that nobody says, in seconds.
+/// Default token lifetime in seconds.
 const DEFAULT_SECONDS: i64 = 3600;
 
 impl Pipeline {
-    /// Answers a TokenRequest.
+    /// Handles a TokenRequest.
     pub(super) async fn create_token(
         &self,
         user: &User,
@@ -59,7 +59,7 @@ impl Pipeline {
             warnings: &said,
             pipeline: self,
         };
-        // What was asked for, before it is completed.
+        // Admission sees the request before defaulting.
         self.mutate(review, &mut request).await?;
         self.admit(review, &request).await?;
         warnings.extend(said.take());
@@ -75,7 +75,7 @@ impl Pipeline {
         }
         let keys = self.token_keys().ok_or_else(|| {
             Status::service_unavailable(
-                "this cluster gives no tokens until all its nodes know them",
+                "this cluster cannot issue tokens until all its nodes support them",
             )
         })?;
         let token = keys.sign(&claims).map_err(Status::internal)?;
@@ -86,7 +86,7 @@ impl Pipeline {
         Ok(WriteResult { object: request, revision: 0, warnings })
     }
 
-    /// Completes a request, and refuses one that contradicts its path or asks for what cannot be.
+    /// Defaults and validates a TokenRequest, including against its path.
     fn settle_request(&self, target: &Target<'_>, request: &mut Value) -> Result<(), Status> {
         for (field, wanted) in [("name", target.name), ("namespace", target.namespace)] {
             let given = object::str_at(request, &["metadata", field]).unwrap_or_default();
@@ -102,7 +102,7 @@ impl Pipeline {
         if spec.get("audiences").and_then(Value::as_array).is_none_or(Vec::is_empty) {
             spec.insert("audiences".to_owned(), json!([self.config.issuer]));
         }
-        // As for Kubernetes, 0 is what nobody has said.
+        // As in Kubernetes, 0 means unset.
         if spec.get("expirationSeconds").and_then(Value::as_i64).unwrap_or_default() == 0 {
             spec.insert("expirationSeconds".to_owned(), json!(DEFAULT_SECONDS));
         }
@@ -139,32 +139,30 @@ impl Pipeline {
         };
         bind(target, object::at(spec, &["boundObjectRef"]), view, &mut claims.bound)?;
         if claims.bound.pod.is_some() && seconds == POD_SECONDS && claims.is_for_the_api() {
-            // Every pod has this one, and programs that read it once at their start shall not lose the API after an hour. It ends with
-            // the pod in any case.
+            // Extend the default pod token, so that clients that read it only at startup keep working after an hour. It still expires with
+            // the pod.
             claims.bound.warnafter = Some(claims.exp);
             claims.exp = now.saturating_add(SECONDS_MAX);
         }
         Ok(claims)
     }
 
-    /// The keys that tokens are signed by, as far as this server knows.
+    /// Returns the token-signing keys from local state.
     #[must_use]
     pub fn token_keys(&self) -> Option<Arc<Keys>> {
         self.keys.of(&self.store.local())
     }
 
-    /// Whether what a token says is true, by what this server knows.
-    ///
-    /// # Errors
-    /// Why it is not.
+    /// Validates a token's claims against local state.
     pub fn check_token(&self, claims: &Claims) -> Result<(), TokenError> {
         service_account::check(claims, &self.store.local(), self.now().wall)
     }
 
-    /// The same. Where something is missing the newest state is asked: the token may have been made on another server just now.
+    /// Validates a token's claims, retrying on the latest state if a bound object is missing. Another server may have just issued the
+    /// token.
     ///
     /// # Errors
-    /// The store's; inside, why it is not.
+    /// The outer error is the store's; the inner one is the validation result.
     pub async fn check_token_anew(
         &self,
         claims: &Claims,
@@ -178,7 +176,7 @@ impl Pipeline {
         }
     }
 
-    /// Answers a TokenReview.
+    /// Handles a TokenReview.
     pub(super) async fn review_token(&self, spec: &Value) -> Result<Value, Status> {
         let token = object::str_at(spec, &["token"]).unwrap_or_default();
         if token.is_empty() {
@@ -206,13 +204,13 @@ impl Pipeline {
         })
     }
 
-    /// The same on a server that takes tokens of identity providers.
+    /// Sets the OIDC providers.
     pub(crate) fn with_providers(mut self, providers: Arc<OidcProviders>) -> Self {
         self.providers = Some(providers);
         self
     }
 
-    /// Whose a token is that the cluster has not signed. It is for the API, and for nobody else.
+    /// Reviews an OIDC token. It is valid only for the API audience.
     async fn review_outsider(
         &self,
         token: &str,
@@ -231,7 +229,7 @@ impl Pipeline {
     }
 }
 
-/// For which of those who ask the token is. Who says nothing asks for the API.
+/// Returns the requested audiences that the token has. The default is the API audience.
 fn audiences(claims: &Claims, wanted: &[String]) -> Result<Vec<String>, TokenError> {
     let api = std::slice::from_ref(&claims.iss);
     let wanted = if wanted.is_empty() { api } else { wanted };

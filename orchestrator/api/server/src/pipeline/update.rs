@@ -1,4 +1,4 @@
-//! update and patch: both make a new object of the present one, and differ only in how.
+//! The update and patch verbs, which share one read-modify-write loop.
 
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,16 +28,16 @@ use crate::pipeline::admission_chain::{
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// What an object shall become.
+/// The desired state of an object.
 pub(super) struct UpdatedObject {
-    /// In its served form; with `managers` in its stored one.
+    /// In the served version, or in storage version if `managers` is set.
     pub(super) object: Value,
     pub(super) warnings: Vec<String>,
-    /// Who owns what of it, if that is settled.
+    /// Field ownership, if already computed.
     pub(super) managers: Option<Managers>,
 }
 
-/// Makes it of the object as it is stored, and as the client sees it.
+/// Computes the desired state from the stored object and its client view.
 pub(super) type UpdateFn<'a> =
     dyn Fn(&Value, &Value) -> Result<UpdatedObject, Status> + Send + Sync + 'a;
 
@@ -45,10 +45,10 @@ pub(super) type UpdateFn<'a> =
 pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
 
 impl Pipeline {
-    /// Replaces an object, or a part of it. With a resourceVersion only if it is still at that one.
+    /// Replaces an object or subresource. A resourceVersion acts as a precondition.
     ///
     /// # Errors
-    /// 400 for what cannot be read, 404, 409 if the object is another or has changed, 422 for broken rules.
+    /// 400 if undecodable, 404, 409 on a UID or version conflict, 422 if invalid.
     pub async fn update(
         &self,
         user: &User,
@@ -76,10 +76,10 @@ impl Pipeline {
         self.change(user, target, options, &wanted, &undecoded).await
     }
 
-    /// Changes an object, or a part of it, by a patch. Applied again if the object changes meanwhile.
+    /// Patches an object or subresource, reapplying the patch on conflict.
     ///
     /// # Errors
-    /// As [`Pipeline::update`], and 422 for a patch that does not fit the object.
+    /// As [`Pipeline::update`], and 422 if the patch does not apply.
     pub async fn patch(
         &self,
         user: &User,
@@ -103,7 +103,7 @@ impl Pipeline {
         self.change(user, target, options, &wanted, &undecoded).await
     }
 
-    /// Makes `wanted` of the present object until nobody else was faster.
+    /// Applies `wanted` to the current object, retrying on conflict.
     pub(super) async fn change(
         &self,
         user: &User,
@@ -167,7 +167,7 @@ impl Pipeline {
         Err(Status::modified(&target.resource.names, target.name))
     }
 
-    /// The object says, if it says anything, which one it is and at which version.
+    /// Checks the object's identity and resourceVersion, where specified.
     fn check_identity(
         &self,
         target: &Target<'_>,
@@ -184,7 +184,7 @@ impl Pipeline {
         if !uid.is_empty() && uid != present_uid {
             return Err(Status::other_uid(names, target.name, uid, present_uid));
         }
-        // 0 is a version that no object has; clients send it for none.
+        // Clients send 0, which no object has, to mean unset.
         match object::resource_version(object).filter(|version| *version != "0") {
             None if target.resource.definition.unconditional_update
                 || target.subresource.is_some() && !target.kind().schema.is_custom() =>
@@ -206,7 +206,7 @@ impl Pipeline {
         }
     }
 
-    /// The object as it will be stored: completed, admitted, valid. With it, what the client is to hear.
+    /// Returns the defaulted, admitted and validated object, and the warnings.
     async fn draft(
         &self,
         user: &User,
@@ -265,7 +265,7 @@ impl Pipeline {
         }
         self.admit(review, &object).await?;
         owners.note(&resource.definition, &mut object);
-        // The version is the record's, not the object's.
+        // The resourceVersion comes from the record and is not stored in the object.
         object::set_resource_version(&mut object, None);
         Ok((object, warnings.take()))
     }
@@ -299,13 +299,13 @@ fn is_scale(target: &Target<'_>) -> bool {
     target.action() == Some(Action::Scale)
 }
 
-/// The part that the rules of the kind know; a change of scale is a change of the object.
+/// Returns the subresource for the kind's update strategy. Scaling counts as a main resource update.
 fn part_of(target: &Target<'_>) -> Option<&'static str> {
     let part = target.subresource.as_ref().filter(|part| part.action == Action::Part);
     part.map(|part| part.name)
 }
 
-/// What the client sees of a stored object.
+/// Returns the client view of a stored object.
 fn present<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
     match target.resource.conversion() {
         _ if is_scale(target) => Cow::Owned(scale::of(&target.resource.definition, stored)),
@@ -314,7 +314,7 @@ fn present<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
     }
 }
 
-/// The stored form of what the client sent.
+/// Converts the request to a full object in storage version.
 fn whole(target: &Target<'_>, mut object: Value, stored: &Value) -> Value {
     if is_scale(target) {
         return scale::put(&target.resource.definition, stored, &object);

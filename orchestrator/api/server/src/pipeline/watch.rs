@@ -1,4 +1,4 @@
-//! watch: what there is, then what happens, without a gap.
+//! The watch verb: initial state followed by changes, without gaps.
 
 mod custom_resources;
 
@@ -18,24 +18,23 @@ use crate::status::Status;
 
 use custom_resources::CustomResourceWatch;
 
-/// The annotation of the bookmark behind the initial events.
+/// Annotation of the bookmark that ends the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-/// What happened to an object, as seen through a selection.
+/// A watch event type, relative to the selectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchKind {
-    /// It came into the selection.
+    /// The object was created or started matching.
     Added,
-    /// It changed.
     Modified,
-    /// It left the selection.
+    /// The object was deleted or stopped matching.
     Deleted,
-    /// Nothing; everything up to the object's resourceVersion has been sent.
+    /// All events up to the object's resourceVersion have been sent.
     Bookmark,
 }
 
 impl WatchKind {
-    /// As on the wire.
+    /// Returns the wire name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -47,35 +46,33 @@ impl WatchKind {
     }
 }
 
-/// One event.
 #[derive(Debug, Clone)]
 pub struct WatchEvent {
-    /// What happened.
     pub kind: WatchKind,
-    /// To which object; its resourceVersion is that of the event.
+    /// The object, with the event's resourceVersion.
     pub object: ServedObject,
 }
 
 /// The events of one watch, in order. Dropping it ends the watch.
 pub struct Watcher {
     changes: Changes,
-    /// Of custom objects.
+    /// Conversion state, for custom resources only.
     following: Option<Box<CustomResourceWatch>>,
     is_over: bool,
 }
 
-/// What there is, and then what the store tells, as far as it may be meant.
+/// Initial objects, then store changes that may match the selection.
 struct Changes {
     selection: Selection,
     initial: VecDeque<Arc<Record>>,
-    /// The revision of the initial events, if a bookmark is still to say that they were all.
+    /// The revision of the initial events, while their end bookmark is pending.
     announce: Option<Revision>,
     start: Revision,
-    /// Or what it was too late for.
+    /// The store watch, or the error if its start revision was compacted.
     watch: Result<Watch, Status>,
 }
 
-/// An object before and after a revision, where it is in the selection.
+/// An object before and after a revision. A side is `None` if it does not match.
 struct Change {
     before: Option<Arc<Record>>,
     after: Option<Arc<Record>>,
@@ -83,12 +80,10 @@ struct Change {
 }
 
 impl Pipeline {
-    /// What happens to the objects of a resource.
-    ///
-    /// A revision that is already forgotten is not an error of this call, but of the first event: clients expect it there.
+    /// Starts a watch. A compacted revision is reported as the first event, where clients expect it.
     ///
     /// # Errors
-    /// 400 and 422 for options that make no sense, and those of the authorizer and the store.
+    /// 400 or 422 for invalid options, authorization errors and store errors.
     pub async fn watch(
         &self,
         user: &User,
@@ -124,10 +119,10 @@ impl Pipeline {
 }
 
 impl Watcher {
-    /// The next event. Safe to cancel: an event that was not returned comes again.
+    /// Returns the next event. Cancel-safe.
     ///
     /// # Errors
-    /// 410 when this watcher fell behind the history, or [is over](Self::is_over); 503 when the store stops. Nothing comes afterwards.
+    /// 410 if the watcher fell behind the history or [is over](Self::is_over), 503 if the store stops. Errors are final.
     pub async fn next(&mut self) -> Result<WatchEvent, Status> {
         while !self.is_over {
             if let Some(following) = &mut self.following
@@ -148,16 +143,16 @@ impl Watcher {
                 return Ok(event);
             }
         }
-        Err(Status::expired("the definition of the kind has changed"))
+        Err(Status::expired("the CustomResourceDefinition has changed"))
     }
 
-    /// Whether it has ended because its kind is defined otherwise now. Nothing was lost, and another can go on from here.
+    /// Returns true if a CRD change ended the watch. No events were lost, and a new watch can resume here.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// How far the watch has come, for those who start another one here; nothing while initial events are still to be sent.
+    /// Returns a bookmark for resuming, or `None` while initial events are pending.
     #[must_use]
     pub fn bookmark(&self) -> Option<WatchEvent> {
         let Changes { initial, announce, start, watch, .. } = &self.changes;
@@ -192,7 +187,7 @@ impl fmt::Debug for Watcher {
 }
 
 impl Changes {
-    /// Whether a bookmark has to come before the next.
+    /// Returns true if the initial-events bookmark is due.
     fn must_announce(&self) -> bool {
         self.initial.is_empty() && self.announce.is_some()
     }
@@ -202,7 +197,7 @@ impl Changes {
         if let Some(record) = self.initial.pop_front() {
             return Ok(Change { before: None, revision: record.mod_revision, after: Some(record) });
         }
-        // A watch lasts, and one client may have thousands.
+        // Free the buffer: watches are long-lived, and a client may have thousands.
         self.initial.shrink_to_fit();
         let watch = self.watch.as_mut().map_err(|refused| refused.clone())?;
         loop {

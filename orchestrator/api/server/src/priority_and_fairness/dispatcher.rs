@@ -1,20 +1,20 @@
-//! The seats of one server, and who has them.
+//! API Priority and Fairness dispatcher, which allocates one server's seats to requests.
 //!
 //! ```text
-//!   enter ──► waiting ── called ──► seated ── leave
-//!     │ ▲                             │ has had them for long, does nothing with them, and somebody waits
-//!     │ └──── when it goes on ◄── without seats
-//!     └─► refused: it is new, and its queue is full
+//!   enter ──► waiting ── dispatched ──► seated ── leave
+//!     │ ▲                                 │ seated too long, idle, and others are waiting
+//!     │ └──────── on resuming ◄──── without seats
+//!     └─► rejected: new request, and its queue is full
 //! ```
 //!
-//! Each level has seats of its own, by its shares. What it does not use of the part that it may lend, others borrow at once (Kubernetes
-//! divides anew every ten seconds).
+//! Each priority level has nominal seats in proportion to its shares. Other levels borrow its unused lendable seats immediately (Kubernetes
+//! rebalances every ten seconds).
 //!
 //! # Invariants
 //!
-//! - A level never waits for its own seats: those that it has lent are counted twice until they come back.
-//! - Nobody waits who could be seated.
-//! - Who was let in once is never refused.
+//! - A level never waits for its own seats: lent seats are counted twice until they are returned.
+//! - No request waits if it could be seated.
+//! - A request that was admitted once is never rejected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,35 +26,35 @@ use super::priority_level::{LevelConfig, PriorityLevel, QueuePosition};
 #[cfg(test)]
 mod tests;
 
-/// Names a request; those that came earlier have smaller ones.
+/// Request ID, increasing in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestId(pub(crate) u64);
 
-/// What a request asks for.
+/// A request for seats.
 #[derive(Debug, Clone)]
 pub(crate) struct SeatRequest {
     pub(crate) ticket: RequestId,
     pub(crate) level: Arc<str>,
-    /// A hash of its flow.
+    /// Hash of the request's flow.
     pub(crate) flow: u64,
-    /// How many seats its work is worth.
+    /// Estimated work in seats.
     pub(crate) width: u64,
 }
 
-/// What becomes of it.
+/// The result of requesting seats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DispatchResult {
     Seated,
-    /// Until it is among [`Dispatcher::called`].
+    /// Queued until [`Dispatcher::called`] returns it.
     Waiting,
     Refused,
 }
 
-/// See the module.
+/// The seat dispatcher.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     seats: u64,
-    /// For so long a request keeps its seats whatever it does.
+    /// Minimum time that a request keeps its seats, even if idle.
     patience: Duration,
     levels: BTreeMap<Arc<str>, PriorityLevel>,
     waiting: BTreeMap<RequestId, (Arc<str>, QueuePosition)>,
@@ -67,7 +67,7 @@ struct ExecutingRequest {
     level: Arc<str>,
     place: QueuePosition,
     since: Duration,
-    /// A thread is busy with it.
+    /// Whether a thread is running the request.
     is_working: bool,
 }
 
@@ -77,7 +77,7 @@ impl Dispatcher {
         Self { seats, patience, levels, waiting, seated, called: Vec::new() }
     }
 
-    /// Divides the seats anew. Requests of a level that is gone go on without any.
+    /// Redistributes seats for a new policy. Requests of a deleted level continue without seats.
     pub(crate) fn follow(&mut self, policy: &Policy, now: Duration) {
         self.divide(&policy.levels, now);
     }
@@ -99,7 +99,7 @@ impl Dispatcher {
         self.call(now);
     }
 
-    /// A request asks for seats: for the first time, or to go on.
+    /// Requests seats for a new or resuming request.
     pub(crate) fn enter(
         &mut self,
         claim: &SeatRequest,
@@ -120,7 +120,7 @@ impl Dispatcher {
         DispatchResult::Waiting
     }
 
-    /// A request gives back its seats, or waits no longer.
+    /// Releases a request's seats or removes it from its queue.
     pub(crate) fn leave(&mut self, ticket: RequestId, now: Duration) {
         self.release(ticket, now);
         if let Some((level, place)) = self.waiting.remove(&ticket)
@@ -131,7 +131,7 @@ impl Dispatcher {
         self.call(now);
     }
 
-    /// Says whether a thread is busy with a request.
+    /// Records whether a thread is running the request.
     pub(crate) fn work(&mut self, ticket: RequestId, is_working: bool) {
         if let Some(sitting) = self.seated.get_mut(&ticket) {
             sitting.is_working = is_working;
@@ -142,23 +142,23 @@ impl Dispatcher {
         self.seated.contains_key(&ticket)
     }
 
-    /// How many requests wait.
+    /// Returns the number of queued requests.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Of each level: the seats that are its own, those that it uses, and how many wait.
+    /// Returns each level's nominal seats, used seats and queued requests.
     pub(crate) fn levels(&self) -> Vec<(Arc<str>, [u64; 3])> {
         let numbers = |level: &PriorityLevel| [level.nominal, level.used, level.waiting as u64];
         self.levels.iter().map(|(name, level)| (Arc::clone(name), numbers(level))).collect()
     }
 
-    /// Those who have got their seats since this was asked last.
+    /// Drains the requests that were seated since the last call.
     pub(crate) fn called(&mut self) -> impl Iterator<Item = RequestId> {
         self.called.drain(..)
     }
 
-    /// Seats whoever can be. While anybody waits, this is to be done whenever the patience may have run out.
+    /// Dispatches all requests that fit. While any are queued, call this whenever a minimum hold time may have elapsed.
     pub(crate) fn call(&mut self, now: Duration) {
         self.fill(now);
         if self.waiting.is_empty() {
@@ -187,7 +187,7 @@ impl Dispatcher {
         }
     }
 
-    /// Of the levels that have room for their next, the one that uses the least for its size goes first.
+    /// Picks the next request from the least utilized level that has capacity for it.
     fn next(&self) -> Option<RequestId> {
         if self.waiting.is_empty() {
             return None;

@@ -1,4 +1,4 @@
-//! FlowSchemas and PriorityLevelConfigurations as they count, and which of them a request belongs to.
+//! Parsing of FlowSchemas and PriorityLevelConfigurations, and request classification.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::authentication::User;
 
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 
-/// All that administrators have said.
+/// The complete flow control configuration.
 #[derive(Debug)]
 pub(crate) struct Policy {
-    /// In the order in which they are tried; none whose level is not there.
+    /// Schemas in matching order, excluding those whose level does not exist.
     schemas: Vec<Schema>,
     pub(super) levels: BTreeMap<Arc<str>, LevelConfig>,
 }
 
-/// A FlowSchema, with what is to be said of its level.
+/// A FlowSchema with details of its priority level.
 #[derive(Debug)]
 pub(crate) struct Schema {
     pub(crate) name: String,
@@ -37,7 +37,7 @@ pub(crate) struct Schema {
     spec: FlowSchemaSpec,
 }
 
-/// A request, as schemas see it.
+/// Request attributes that FlowSchemas match.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestDigest<'a> {
     pub(crate) user: &'a User,
@@ -45,7 +45,7 @@ pub(crate) struct RequestDigest<'a> {
     pub(crate) about: RequestTarget<'a>,
 }
 
-/// What it is about.
+/// The target of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestTarget<'a> {
     /// `part` and `namespace` may be empty.
@@ -59,7 +59,7 @@ pub(crate) enum RequestTarget<'a> {
 }
 
 impl Policy {
-    /// What these records of both kinds say. The mandatory objects count whether they are there or not.
+    /// Parses the records of both kinds. The mandatory objects apply even if they are missing.
     pub(crate) fn read(records: &[Arc<Record>]) -> Self {
         let stored = records.iter().filter_map(|record| {
             Some((ObjectKey::parse(&record.key)?, serde_json::from_slice(&record.value).ok()?))
@@ -87,14 +87,14 @@ impl Policy {
             })
         };
         let mut schemas: Vec<Schema> = of(resources::FLOW_SCHEMAS).filter_map(schema).collect();
-        // Equals stay in the order of their names.
+        // The stable sort keeps ties in name order.
         schemas.sort_by_key(|schema| schema.spec.matching_precedence);
         let levels = of(resources::PRIORITY_LEVELS);
         let levels = levels.map(|(key, object)| (key.name.as_str().into(), terms(&object["spec"])));
         Self { schemas, levels: levels.collect() }
     }
 
-    /// The first schema that matches; `catch-all` for somebody in no group at all.
+    /// Returns the first matching schema, or `catch-all` for a user without groups.
     pub(crate) fn classify(&self, asked: RequestDigest<'_>) -> Option<&Schema> {
         let matches =
             |schema: &&Schema| schema.spec.rules.iter().flatten().any(|it| asked.is_in(it));
@@ -118,7 +118,7 @@ fn terms(spec: &Value) -> LevelConfig {
 }
 
 impl Schema {
-    /// What the requests of one flow have in common, beside their schema.
+    /// Returns the request's flow distinguisher.
     pub(crate) fn distinguisher<'a>(&self, asked: RequestDigest<'a>) -> &'a str {
         let method = self.spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
         match (method, asked.about) {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_belongs_to_the_first_schema_that_matches_and_has_a_level() {
+    fn request_matches_first_schema_with_an_existing_level() {
         let ours =
             json!([{"kind": "ServiceAccount", "serviceAccount": {"namespace": "a", "name": "*"}}]);
         let statuses = json!({"subjects": ours, "resourceRules": [
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn without_any_object_administrators_are_exempt_and_others_are_not() {
+    fn empty_configuration_exempts_only_administrators() {
         let policy = Policy::read(&[]);
         let is_exempt = |user: User| {
             let asked =

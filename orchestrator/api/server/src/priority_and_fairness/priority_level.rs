@@ -1,53 +1,52 @@
-//! One priority level: its queues, and whose turn it is among them.
+//! Fair queueing within one API Priority and Fairness level.
 //!
-//! A flow is dealt a hand of the queues and stands in the shortest, so one flow fills only its own, and two seldom have all in common
-//! (shuffle sharding). Each queue counts what it was served, in seats times time, and the one that has had the least is next. A queue that
-//! was empty begins where the others are, so nothing can be saved up (start-time fair queueing; Goyal, Vin and Cheng, 1996).
+//! Shuffle sharding deals each flow a hand of queues, and a request joins the shortest. A flow can fill only its own queues, and two flows
+//! rarely share all of them. Each queue tracks its service in seat-time, and the least served goes next. An empty queue restarts at the
+//! current virtual time, so it cannot accumulate credit (start-time fair queueing; Goyal, Vin and Cheng, 1996).
 
 use std::collections::BTreeMap;
 
 use super::dispatcher::RequestId;
 
-/// What a request is taken to last until it is known. It only has to tell narrow ones from wide ones.
+/// Estimated request duration until the real one is known. It only needs to distinguish narrow from wide requests.
 const GUESS_MICROS: u64 = 1000;
 
-/// What an administrator has said of a level. One that rejects has one queue of no length.
+/// A level's configuration. A level of type Reject has one zero-length queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LevelConfig {
     pub(super) shares: u64,
     pub(super) lendable_percent: u64,
-    /// `None`: whatever others lend.
+    /// `None` means no borrowing limit.
     pub(super) borrowing_percent: Option<u64>,
     pub(super) queues: u64,
     pub(super) hand: u64,
     pub(super) length: u64,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct PriorityLevel {
     pub(super) terms: LevelConfig,
-    /// The seats that are its own; at least one, so that what has begun comes to an end.
+    /// Nominal seats. At least one, so that admitted requests can finish.
     pub(super) nominal: u64,
-    /// Taken by its requests, and by those of them that take more than one.
+    /// Seats used by all requests, and by multi-seat requests.
     pub(super) used: u64,
     pub(super) used_widely: u64,
     pub(super) waiting: usize,
-    /// Those that are in use, or have had more than the others.
+    /// Queues that are active or ahead of the virtual time.
     queues: BTreeMap<u64, Queue>,
-    /// What the queue had been served that was called last.
+    /// Virtual time: the service count of the last dispatched queue.
     clock: u64,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// With their widths. A request that comes back stands before those that came after it.
+    /// Queued requests and their widths. A resuming request precedes later arrivals.
     waiting: BTreeMap<RequestId, u64>,
     seated: usize,
     served: u64,
 }
 
-/// Where a request stands, and how many seats it takes.
+/// A request's queue and seat count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueuePosition {
     pub(super) ticket: RequestId,
@@ -56,7 +55,7 @@ pub(super) struct QueuePosition {
 }
 
 impl PriorityLevel {
-    /// What it can spare now.
+    /// Returns the number of seats that the level can lend now.
     pub(super) fn lends(&self) -> u64 {
         let lendable = percent(self.nominal, self.terms.lendable_percent);
         if self.waiting > 0 { 0 } else { lendable.min(self.nominal.saturating_sub(self.used)) }
@@ -66,14 +65,14 @@ impl PriorityLevel {
         self.used.saturating_sub(self.nominal)
     }
 
-    /// How many seats it may have while others have so many for it.
+    /// Returns the seat limit when other levels offer `offered` seats.
     pub(super) fn capacity(&self, offered: u64) -> u64 {
         let most = self.terms.borrowing_percent.map_or(offered, |it| percent(self.nominal, it));
         self.nominal.saturating_add(most.min(offered))
     }
 
-    /// Puts a request into the shortest queue of its flow. The widest takes just over half of the level: two of them never run at
-    /// once, and there is room beside one.
+    /// Adds a request to its flow's shortest queue. Width is capped at just over half the level, so two maximal requests never run together
+    /// and one leaves seats free.
     pub(super) fn push(&mut self, ticket: RequestId, flow: u64, width: u64) -> QueuePosition {
         let load = |index: &u64| {
             let load = |it: &Queue| (it.waiting.len(), it.served.max(self.clock));
@@ -91,28 +90,28 @@ impl PriorityLevel {
         QueuePosition { ticket, queue: index, width }
     }
 
-    /// Whether more wait where this one does than may.
+    /// Returns true if the request's queue exceeds its length limit.
     pub(super) fn is_overfull(&self, place: QueuePosition) -> bool {
         let queue = self.queues.get(&place.queue);
         queue.is_some_and(|queue| queue.waiting.len() as u64 > self.terms.length)
     }
 
-    /// Whose turn it is, if there is room for it.
+    /// Returns the next request to dispatch, if it fits.
     pub(super) fn next(&self, capacity: u64) -> Option<QueuePosition> {
         let first = self.first(|_| true)?;
-        // Wide ones keep a thread busy, and more seats make no more threads. One is let in whatever its level has become since it came.
+        // Wide requests occupy a thread, and borrowed seats add no threads. An idle level always admits one, even if it has since shrunk.
         let widely = self.used_widely.saturating_add(first.width);
         let is_too_wide = first.width > 1 && widely > self.nominal;
         if self.used == 0 || (self.used.saturating_add(first.width) <= capacity && !is_too_wide) {
             return Some(first);
         }
-        // Narrow ones go past it, as long as it will have room when the wide ones before it have left.
+        // Narrow requests may overtake the wide one if it will still fit once the earlier wide requests finish.
         let narrowly = self.used.saturating_sub(self.used_widely);
         let has_room = self.used < capacity && narrowly.saturating_add(first.width) < capacity;
         self.first(|width| width == 1).filter(|_| has_room)
     }
 
-    /// Of the first of each queue, the one that would be done first.
+    /// Returns the queue head with the earliest virtual finish time.
     fn first(&self, wanted: impl Fn(u64) -> bool) -> Option<QueuePosition> {
         let heads = self.queues.iter().filter_map(|(index, queue)| {
             let (&ticket, &width) = queue.waiting.first_key_value()?;
@@ -123,7 +122,7 @@ impl PriorityLevel {
         heads.min_by_key(|(end, place)| (*end, place.ticket)).map(|(_, place)| place)
     }
 
-    /// One that waited takes its seats.
+    /// Seats a queued request.
     pub(super) fn seat(&mut self, place: QueuePosition) {
         let Some(queue) = self.queues.get_mut(&place.queue) else { return };
         queue.waiting.remove(&place.ticket);
@@ -136,7 +135,7 @@ impl PriorityLevel {
             self.used_widely.saturating_add(if place.width > 1 { place.width } else { 0 });
     }
 
-    /// One that waited goes away.
+    /// Removes a queued request.
     pub(super) fn withdraw(&mut self, place: QueuePosition) {
         let Some(queue) = self.queues.get_mut(&place.queue) else { return };
         queue.waiting.remove(&place.ticket);
@@ -144,7 +143,7 @@ impl PriorityLevel {
         self.forget();
     }
 
-    /// One gives back the seats that it has had for so long.
+    /// Releases seats that were held for `held_micros`.
     pub(super) fn release(&mut self, place: QueuePosition, held_micros: u64) {
         let Some(queue) = self.queues.get_mut(&place.queue) else { return };
         queue.seated -= 1;
@@ -158,7 +157,7 @@ impl PriorityLevel {
         self.forget();
     }
 
-    /// While nobody waits, nobody has had anything at another's cost.
+    /// Drops idle queues. Past service is irrelevant when no request is waiting.
     fn forget(&mut self) {
         let is_ahead = |queue: &Queue| self.waiting > 0 && queue.served > self.clock;
         self.queues.retain(|_, it| it.seated > 0 || !it.waiting.is_empty() || is_ahead(it));
@@ -174,7 +173,7 @@ fn percent(seats: u64, percent: u64) -> u64 {
     seats.saturating_mul(percent).saturating_add(50) / 100
 }
 
-/// The queues of a flow: so many different ones, in order.
+/// Returns a flow's `hand` distinct queue indices, sorted.
 #[allow(
     clippy::arithmetic_side_effects,
     reason = "`left` is at least 1, and a card is below `queues`"
@@ -184,7 +183,7 @@ pub(super) fn deal(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
     for left in (1..=queues).rev().take(hand as usize) {
         let (mut card, mut place) = (flow % left, 0);
         flow /= left;
-        // It is counted among those that are left.
+        // The card indexes the queues that have not been dealt yet.
         while dealt.get(place).is_some_and(|taken| *taken <= card) {
             card += 1;
             place += 1;

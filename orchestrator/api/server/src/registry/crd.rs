@@ -1,4 +1,4 @@
-//! A custom kind in all its versions, as a record of the store defines it.
+//! A parsed CustomResourceDefinition (CRD) with all its versions.
 
 use std::sync::Arc;
 
@@ -8,22 +8,21 @@ use podium_types::{Resource, canonical, crd, kinds, object};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// See the module.
 #[derive(Debug)]
 pub struct RegisteredCrd {
     pub(super) record: Arc<Record>,
-    /// Its names, and how it stands.
+    /// Names and status.
     pub outline: CrdSummary,
-    /// Whether its definition was deleted.
+    /// Whether the CRD is terminating.
     pub is_ending: bool,
-    /// Of all that the versions were made of.
+    /// Hash of everything that the versions derive from.
     digest: [u8; 32],
-    /// Served or not; none before it is established.
+    /// Served and unserved versions. Empty until the CRD is established.
     versions: Vec<Arc<Resource>>,
 }
 
 impl RegisteredCrd {
-    /// Reads a definition. As long as it defines the same as `before`, the versions are the very same, and their watches go on.
+    /// Parses a CRD. If it defines the same as `before`, the versions are reused so that their watches continue.
     pub(super) fn read(record: &Arc<Record>, before: Option<&Self>) -> Self {
         let mut definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let outline = CrdSummary::read(&definition);
@@ -52,24 +51,24 @@ impl RegisteredCrd {
         kind
     }
 
-    /// Those that clients may ask for.
+    /// Returns the served versions.
     pub(super) fn served(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.versions.iter().filter(|it| it.definition.custom.as_ref().is_some_and(|it| it.served))
     }
 
-    /// The one in which objects are written.
+    /// Returns the storage version.
     #[must_use]
     pub fn stored(&self) -> Option<&Arc<Resource>> {
         self.versions.iter().find(|version| version.is_stored_form())
     }
 
-    /// The one whose objects say `group/version`.
+    /// Returns the version for a `group/version` string.
     #[must_use]
     pub fn version(&self, api_version: &str) -> Option<&Arc<Resource>> {
         self.versions.iter().find(|version| version.kind.api_version() == api_version)
     }
 
-    /// Whether a resource is one of its versions, and not one that it had.
+    /// Returns true if `resource` is a current version of this CRD.
     #[must_use]
     pub fn has(&self, resource: &Resource) -> bool {
         self.versions.iter().any(|it| Arc::ptr_eq(&it.definition, &resource.definition))

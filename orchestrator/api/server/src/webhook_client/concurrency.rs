@@ -1,16 +1,15 @@
-//! So many at once for each name, in the order in which they came.
+//! Per-key FIFO semaphores.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct KeyedSemaphore<const PLACES: usize>(Mutex<BTreeMap<String, Arc<Semaphore>>>);
 
 impl<const PLACES: usize> KeyedSemaphore<PLACES> {
-    /// Waits for a place, which is taken until the answer is dropped.
+    /// Waits for a permit for `name`. Dropping the result releases it.
     pub(crate) async fn enter(&self, name: &str) -> Option<OwnedSemaphorePermit> {
         let gate = {
             let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);

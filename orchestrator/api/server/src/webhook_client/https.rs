@@ -39,13 +39,13 @@ use super::{
 };
 use crate::streams::{Connection, PodStreams};
 
-/// Calls under way to one server; more wait for their turn. One that answers in 50 ms takes more than a store commits.
+/// Concurrent calls per server; further calls queue. At 50 ms latency this exceeds the store's commit rate.
 const CALLS_OF_SERVER: usize = 64;
-/// Connections to the pods of one node: half of what a machine takes from another, so the store and `kubectl exec` keep theirs.
+/// Connections to the pods of one node: half of a machine's per-peer limit, leaving the rest for the store and `kubectl exec`.
 const LINES_OF_NODE: usize = 128;
-/// How many of them are being opened at once: half of the handshakes that a machine takes from another.
+/// Concurrent dials per node: half of a machine's per-peer handshake limit.
 const OPENINGS_OF_NODE: usize = 8;
-/// When the next pod is tried beside one that has not answered: its machine may be dead, and not known to be.
+/// Delay before also dialling the next pod, since the first pod's machine may have failed undetected.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// When a direct connection is tried beside a proxy that has not responded; well within the 5 s of an OIDC request.
 const PROXY_HEAD_START: Duration = Duration::from_secs(2);
@@ -54,11 +54,10 @@ const REDIRECTS_MAX: usize = 10;
 /// How many pods of a Service are tried for one call.
 const MOST_TRIED: usize = 8;
 
-/// See the module.
 pub struct HttpsClient {
     doors: EndpointResolver,
     streams: OnceLock<Arc<dyn PodStreams>>,
-    /// In PEM.
+    /// Additional trusted CAs, in PEM.
     own_authorities: String,
     proxy: Proxy,
     kept: ConnectionPool,
@@ -68,7 +67,7 @@ pub struct HttpsClient {
     openings: KeyedSemaphore<OPENINGS_OF_NODE>,
 }
 
-/// A connection with a server that has proven who it is.
+/// A connection to a verified server.
 struct OpenConnection {
     door: Destination,
     connection: Connection,
@@ -81,7 +80,7 @@ enum Reply {
 }
 
 impl HttpsClient {
-    /// One that finds Services in this store. It reaches none of them before [`HttpsClient::reach_pods_by`].
+    /// Creates a client that resolves Services from this store. They are unreachable until [`HttpsClient::reach_pods_by`] is called.
     #[must_use]
     pub fn new(store: Arc<dyn StoreHandle>) -> Self {
         Self {
@@ -97,7 +96,7 @@ impl HttpsClient {
         }
     }
 
-    /// The same for which these authorities, in PEM, count as public ones.
+    /// Trusts these PEM CAs in addition to the public ones.
     #[must_use]
     pub fn trusting(self, own_authorities: String) -> Self {
         Self { own_authorities, ..self }
@@ -109,7 +108,7 @@ impl HttpsClient {
         Self { proxy, ..self }
     }
 
-    /// Says how pods are reached, once: what does that is made later than the pipeline, which it needs.
+    /// Sets the pod dialer, once. The dialer depends on the pipeline, so it is created later.
     pub fn reach_pods_by(&self, streams: Arc<dyn PodStreams>) {
         let _ = self.streams.set(streams);
     }
@@ -155,7 +154,7 @@ impl HttpsClient {
         let server = ConnectionPool::server(&address, callee, &call.manners);
         let mut answered = None;
         if let Some(mut line) = self.kept.take(&server, &doors) {
-            // That its server has closed it may be found out only now.
+            // The server may have closed the pooled connection.
             answered = ask(&mut line, request(&address, call)?).await.ok().map(|it| (line, it));
         }
         let (line, response) = match answered {
@@ -182,7 +181,7 @@ impl HttpsClient {
         Ok(Reply::Body(body))
     }
 
-    /// The first of these doors that opens. What is `counted` takes one of the places of its node.
+    /// Connects to the first endpoint that responds. `counted` connections use a slot of the per-node limit.
     async fn open(
         &self,
         address: &Address,
@@ -235,7 +234,8 @@ impl HttpsClient {
             }
             Destination::Pod { namespace, name, address, port } => {
                 let streams = self.streams.get();
-                let streams = streams.ok_or_else(|| unreachable("this server reaches no pods"))?;
+                let streams =
+                    streams.ok_or_else(|| unreachable("this server cannot connect to pods"))?;
                 let pod = self.doors.pod(namespace, name, address)?;
                 let node = str_at(&pod, &["spec", "nodeName"]).unwrap_or_default();
                 let place = if counted { self.lines.enter(node).await } else { None };
@@ -303,7 +303,7 @@ fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
     }
 }
 
-/// Begins HTTP on a connection. It ends when nobody can ask on it any more.
+/// Starts HTTP on a connection. The connection closes when its sender is dropped.
 async fn speak(
     OpenConnection { door, connection, place }: OpenConnection,
 ) -> Result<PooledConnection, CallError> {

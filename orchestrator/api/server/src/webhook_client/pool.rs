@@ -1,4 +1,5 @@
-//! Connections between two calls. Few are kept, and not for long: a cluster that calls nobody has none, and nothing that looks at them.
+//! Idle connection pool for outbound calls. The pool is small and expires quickly, so a cluster that makes no calls has no connections and
+//! no sweeper task.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -15,12 +16,12 @@ use tokio::time::{Instant, sleep_until};
 use super::resolver::{Address, Destination};
 use super::{TlsOptions, WebhookTarget};
 
-/// Each takes some 50 kB. The one that has waited longest makes room.
+/// Pool size. Each connection takes about 50 kB. The longest-idle one is evicted first.
 const MOST_KEPT: usize = 64;
-/// Shorter than most servers keep theirs.
+/// Idle timeout, shorter than that of most servers.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// A connection on which HTTP is spoken. Dropping it closes it.
+/// An HTTP connection, closed on drop.
 pub(super) struct PooledConnection {
     pub(super) sender: SendRequest<Full<Bytes>>,
     door: Destination,
@@ -45,17 +46,17 @@ impl Drop for PooledConnection {
     }
 }
 
-/// All that was proven when a connection began, by both sides. It is for no call that wants something else.
+/// Pool key: a hash of both sides' TLS identity settings. Calls with other settings never reuse the connection.
 #[derive(PartialEq, Eq)]
 pub(super) struct PoolKey([u8; 32]);
 
-/// See the module.
+/// The connection pool.
 #[derive(Default)]
 pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 
 #[derive(Default)]
 struct IdleConnections {
-    /// With their ends, the nearest first.
+    /// Idle connections with their expiry times, earliest first.
     lines: Vec<(PoolKey, PooledConnection, Instant)>,
     is_swept: bool,
 }
@@ -77,7 +78,7 @@ impl ConnectionPool {
         PoolKey(hash.finalize().into())
     }
 
-    /// The connection that was used last of those through one of these doors.
+    /// Takes the most recently used connection to one of these endpoints.
     pub(super) fn take(&self, server: &PoolKey, doors: &[Destination]) -> Option<PooledConnection> {
         let lines = &mut lock(&self.0).lines;
         lines.retain(|(_, line, _)| !line.sender.is_closed());
@@ -102,7 +103,7 @@ fn lock(idle: &Mutex<IdleConnections>) -> MutexGuard<'_, IdleConnections> {
     idle.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Closes connections when their time is over, until there are none.
+/// Closes expired connections until the pool is empty.
 async fn sweep(idle: Weak<Mutex<IdleConnections>>) {
     let next_end = |idle: Arc<Mutex<IdleConnections>>| {
         let (mut idle, now) = (lock(&idle), Instant::now());

@@ -1,4 +1,4 @@
-//! Where a server is to be found: at the host of its URL, or in the ready pods of its Service.
+//! Endpoint resolution for outbound calls (Kubernetes' service resolver): a URL's host, or the ready pods of a Service.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,14 +14,14 @@ use super::{CallError, ServerLocation, unreachable};
 use crate::decode_cache::DecodeCache;
 use crate::service_endpoints;
 
-/// What a server is called, and what it is asked for.
+/// The server name and request path of a call.
 pub(super) struct Address {
-    /// As its certificate has to say.
+    /// The name that the server certificate must match.
     pub(super) host: String,
-    /// With the port, if one is named.
+    /// Host and optional port.
     pub(super) authority: String,
     port: u16,
-    /// With the query.
+    /// Path and query.
     pub(super) path: String,
 }
 
@@ -48,7 +48,7 @@ impl Address {
     }
 }
 
-/// What is connected to.
+/// An endpoint to dial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Destination {
     Host { host: String, port: u16 },
@@ -56,7 +56,7 @@ pub(super) enum Destination {
     Pod { namespace: String, name: String, address: String, port: u16 },
 }
 
-/// See the module.
+/// Resolves call targets to endpoints.
 pub(super) struct EndpointResolver {
     store: Arc<dyn StoreHandle>,
     memory: DecodeCache<Result<Vec<Destination>, String>>,
@@ -68,7 +68,7 @@ impl EndpointResolver {
         Self { store, memory: DecodeCache::default(), turn: AtomicUsize::new(0) }
     }
 
-    /// At least one; each time another is the first.
+    /// Returns at least one endpoint, in round-robin order.
     pub(super) fn of(
         &self,
         place: &ServerLocation,
@@ -92,16 +92,16 @@ impl EndpointResolver {
         Ok(doors)
     }
 
-    /// The pod behind a door, if it has the address that its slice says.
+    /// Returns an endpoint's pod, if it has the address that the EndpointSlice lists.
     pub(super) fn pod(&self, namespace: &str, name: &str, at: &str) -> Result<Value, CallError> {
         let key = ObjectKey::new(resources::PODS, namespace, name).storage_key();
         let pod = self.store.local().get(&key).map(|record| parse(record));
-        let gone = || unreachable(format!("pod {name} is not at {at}"));
+        let gone = || unreachable(format!("pod {name} does not have the endpoint address {at}"));
         pod.filter(|pod| service_endpoints::has_address(pod, at)).ok_or_else(gone)
     }
 }
 
-/// The doors behind a port of a Service, which is the first of these records; the others are the slices of its namespace.
+/// Returns the ready endpoints of a Service port. The first record is the Service; the rest are its namespace's EndpointSlices.
 fn ready(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, String> {
     let mut objects = records.iter().map(|record| parse(record));
     let service = objects.next().unwrap_or_default();

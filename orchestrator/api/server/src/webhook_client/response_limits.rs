@@ -1,4 +1,4 @@
-//! Reading answers: each has an end, and so have all that are read at the same time.
+//! Size limits for webhook responses: a maximum per response, and a memory budget shared by concurrent responses.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,16 +8,16 @@ use hyper::body::{Body as _, Incoming};
 
 use super::{CallError, unreachable};
 
-/// So much of an answer is always read: those of honest webhooks are not refused for what another one sends.
+/// Bytes per response that bypass the shared budget, so that one webhook cannot starve well-behaved ones.
 const OWN_BYTES: usize = 64 * 1024;
-/// What all answers may have beyond that, unless one alone may have more. A voter has to serve with 512 MiB.
+/// Shared budget for the rest, unless a single response's limit is higher. A voter must run in 512 MiB.
 const SHARED_BYTES: usize = 32 * 1024 * 1024;
 
-/// How many of the shared bytes are taken.
+/// Bytes in use of the shared budget.
 #[derive(Default)]
 pub(super) struct ResponseBudget(AtomicUsize);
 
-/// The part of them that one answer has.
+/// One response's reservation in the shared budget.
 struct BudgetPermit<'a> {
     of: &'a AtomicUsize,
     bytes: usize,
@@ -45,7 +45,7 @@ impl ResponseBudget {
             share.bytes += more;
             let taken = self.0.fetch_add(more, Ordering::Relaxed) + more;
             if more > 0 && taken > SHARED_BYTES.max(most) {
-                return Err(unreachable("too many large answers are being read at once"));
+                return Err(unreachable("too many large responses are being read at once"));
             }
             bytes.extend_from_slice(&part);
         }

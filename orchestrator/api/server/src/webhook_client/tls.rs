@@ -31,7 +31,7 @@ pub(crate) fn connector(
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// TLS with whoever proves to be this host.
+/// Performs a TLS handshake and verifies that the server is `host`.
 pub(super) async fn secure(
     connector: &TlsConnector,
     host: &str,

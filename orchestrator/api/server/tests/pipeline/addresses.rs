@@ -1,4 +1,4 @@
-//! Where the addresses of Services come from, and what tells of them.
+//! Tests of cluster IP allocation, ServiceCIDRs, IPAddresses and dual-stack Services.
 
 use podium_store::{Operation, Transaction, TransactionId};
 
@@ -32,7 +32,7 @@ fn range(name: &str, cidr: &str) -> Value {
 }
 
 #[test]
-fn every_address_of_a_service_has_its_ip_address() {
+fn every_cluster_ip_has_an_ipaddress_object() {
     block_on(async {
         let world = Fixture::new().await;
         let first = world.get(&address_key("10.96.0.1")).await.expect("that of kubernetes");
@@ -56,7 +56,7 @@ fn every_address_of_a_service_has_its_ip_address() {
 }
 
 #[test]
-fn an_address_is_kept_by_whoever_has_it_and_nobody_else() {
+fn cluster_ip_has_exactly_one_owner() {
     block_on(async {
         let world = Fixture::new().await;
         let create = async |address: &str, resource: &str, name: &str| {
@@ -69,7 +69,7 @@ fn an_address_is_kept_by_whoever_has_it_and_nobody_else() {
         world.delete(&address_key("10.96.0.77"), &none).await.expect("deleted");
         world.create(resources::SERVICES, at("a", "10.96.0.77")).await.expect("free now");
 
-        // The object only tells who has the address: without it, the Service has it still.
+        // The IPAddress is only a view. The Service keeps the address without it.
         world.delete(&address_key("10.96.0.77"), &none).await.expect("deleted");
         assert_eq!(told_of(world.create(resources::SERVICES, at("b", "10.96.0.77")).await).0, 422);
         assert_eq!(told_of(create("10.96.0.77", "gateways", "g").await).1, "AlreadyExists");
@@ -79,7 +79,7 @@ fn an_address_is_kept_by_whoever_has_it_and_nobody_else() {
 }
 
 #[test]
-fn a_range_that_is_added_gives_addresses_until_it_is_deleted() {
+fn added_service_cidr_allocates_until_deleted() {
     block_on(async {
         let config =
             Config { service_cidr: "10.96.0.0/29".parse().expect("a range"), ..Config::default() };
@@ -108,7 +108,7 @@ fn a_range_that_is_added_gives_addresses_until_it_is_deleted() {
         let outside = told_of(world.create(resources::SERVICES, at("h", "192.0.2.1")).await);
         assert!(outside.2.ends_with("10.96.0.0/29, 203.0.113.0/24"), "{outside:?}");
 
-        // Its finalizer keeps it as long as somebody has an address of it; it gives no more.
+        // The finalizer keeps the range while an address is in use, but it allocates no more.
         let going =
             world.delete(&range_key("more"), &DeleteOptions::default()).await.expect("going");
         assert_eq!(
@@ -126,7 +126,7 @@ fn a_range_that_is_added_gives_addresses_until_it_is_deleted() {
 }
 
 #[test]
-fn ranges_are_checked() {
+fn service_cidrs_are_validated() {
     block_on(async {
         let pods = podium_api::pipeline::PodRange {
             cidr: "10.244.0.0/16".parse().expect("a range"),
@@ -141,7 +141,7 @@ fn ranges_are_checked() {
             ("10.244.7.0/24", "overlaps the pods' addresses 10.244.0.0/16"),
             ("203.0.113.7/24", "must be in canonical form (\"203.0.113.0/24\")"),
             ("203.0.113.0/31", "of at least 4 addresses"),
-            ("2001:db8::/64", "says which addresses pods get, (e.g. fd00:10:244::/64)"),
+            ("2001:db8::/64", "must specify the pod CIDR (e.g. fd00:10:244::/64)"),
         ] {
             let message = refused(cidr).await;
             assert!(message.ends_with(why), "{message}");
@@ -155,9 +155,9 @@ fn ranges_are_checked() {
     });
 }
 
-/// The version before knew claims alone.
+/// The previous release wrote only claim keys.
 #[test]
-fn addresses_of_an_earlier_version_stay_given() {
+fn allocations_of_an_older_release_are_kept() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::SERVICES, at("a", "10.96.0.77")).await.expect("created");
@@ -196,7 +196,7 @@ fn with(name: &str, spec: &Value) -> Value {
     service
 }
 
-/// `4`, `6`, `46` or `64`; the addresses have to say the same.
+/// Returns `4`, `6`, `46` or `64`, and asserts that the cluster IPs match.
 fn families(service: &Value) -> String {
     let of = |field, is_ipv6: fn(&str) -> bool| -> String {
         let all = object::list_at(service, &["spec", field]).iter().filter_map(Value::as_str);
@@ -209,14 +209,14 @@ fn families(service: &Value) -> String {
 }
 
 #[test]
-fn a_cluster_gets_ipv6_once_and_for_good() {
+fn ipv6_is_enabled_once_and_permanently() {
     block_on(async {
         let world = Fixture::new().await;
         let refused = async |range| told_of(world.create(resources::SERVICE_CIDRS, range).await).2;
         for (pods, why) in [
             ("fd00:96::/64", "overlaps the pods' addresses fd00:96::/64"),
             ("fd00:244::/112", "at most 96 bits, (e.g. fd00:10:244::/64)"),
-            ("fe80::/64", "must be of global or unique local addresses"),
+            ("fe80::/64", "must contain only global or unique local addresses"),
         ] {
             let message = refused(ipv6("r", "fd00:96::/112", pods)).await;
             assert!(message.ends_with(why), "{message}");
@@ -233,7 +233,7 @@ fn a_cluster_gets_ipv6_once_and_for_good() {
 }
 
 #[test]
-fn services_get_the_families_that_they_ask_for_and_the_cluster_has() {
+fn service_gets_requested_families_that_the_cluster_supports() {
     block_on(async {
         let world = Fixture::new().await;
         let make = async |name: &str, spec: &Value| {
@@ -275,7 +275,7 @@ fn services_get_the_families_that_they_ask_for_and_the_cluster_has() {
 }
 
 #[test]
-fn the_second_family_of_a_service_comes_and_goes_by_its_policy_and_the_first_stays() {
+fn secondary_family_follows_policy_and_primary_is_fixed() {
     block_on(async {
         let world = Fixture::new().await;
         add_ipv6(&world).await;

@@ -1,4 +1,4 @@
-//! Policies that refuse and change, run by real children.
+//! Tests of validating and mutating admission policies, with real CEL evaluator processes.
 
 use podium_api::pipeline::WriteResult;
 use podium_types::GroupResource;
@@ -18,7 +18,7 @@ fn named(name: &str, spec: &Value) -> Value {
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
-/// A spec for all that is done to a resource.
+/// Returns a policy spec that matches all operations on a resource.
 fn about(resource: &str, more: &Value) -> Value {
     let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource]});
     with(json!({"matchConstraints": {"resourceRules": [rule]}}), more)
@@ -38,7 +38,7 @@ fn patches(resource: &str, expression: &str) -> Value {
     about(resource, &json!({"reinvocationPolicy": "Never", "mutations": [mutation]}))
 }
 
-/// Makes a policy and a binding of one name; a validating one denies, unless `binding` says otherwise.
+/// Creates a policy and a binding with the same name. The validation action defaults to Deny.
 async fn bind(world: &Fixture, name: &str, policy: &Value, binding: &Value) {
     let (policies, bindings, spec) = if policy["mutations"].is_null() {
         (POLICIES, BINDINGS, json!({"policyName": name, "validationActions": ["Deny"]}))
@@ -60,14 +60,14 @@ async fn deploy(world: &Fixture, name: &str, replicas: u32) -> Result<WriteResul
     world.create(resources::DEPLOYMENTS, wanted).await
 }
 
-/// What a policy has said; nothing if the write was made.
+/// Returns the denial message, or an empty string if the write succeeded.
 fn why(outcome: Result<WriteResult, Status>) -> String {
     let Err(refusal) = outcome else { return String::new() };
     refusal.message.split_once("denied request: ").expect(&refusal.message).1.to_owned()
 }
 
 #[tokio::test]
-async fn a_policy_refuses_a_deployment_where_it_is_bound_and_while_it_is() {
+async fn policy_denies_only_where_and_while_bound() {
     let validations = json!({"validations": [
         {"expression": "object.spec.replicas > 1", "messageExpression": "'wants more than %d'.format([object.spec.replicas])"},
         {"expression": "namespaceObject.metadata.name == request.namespace && object.spec.replicas < 9", "reason": "Forbidden"},
@@ -90,7 +90,7 @@ async fn a_policy_refuses_a_deployment_where_it_is_bound_and_while_it_is() {
 }
 
 #[tokio::test]
-async fn expressions_see_variables_which_are_computed_only_if_they_are_used() {
+async fn policy_variables_are_evaluated_lazily() {
     let variables = json!({"variables": [
         {"name": "replicas", "expression": "object.spec.replicas"},
         {"name": "odd", "expression": "variables.replicas % 2 == 1"},
@@ -104,7 +104,7 @@ async fn expressions_see_variables_which_are_computed_only_if_they_are_used() {
 }
 
 #[tokio::test]
-async fn a_policy_sees_what_is_changed_and_deleted_if_its_conditions_hold() {
+async fn policy_sees_updates_and_deletes_that_match_its_conditions() {
     let conditions =
         json!({"matchConditions": [{"name": "old", "expression": "oldObject != null"}]});
     let policy =
@@ -118,7 +118,7 @@ async fn a_policy_sees_what_is_changed_and_deleted_if_its_conditions_hold() {
 }
 
 #[tokio::test]
-async fn a_binding_may_only_warn() {
+async fn warn_binding_does_not_deny() {
     let policy =
         about("deployments", &json!({"validations": [{"expression": "false", "message": "no"}]}));
     let world = bound(&policy, &json!({"validationActions": ["Warn", "Audit"]})).await;
@@ -127,7 +127,7 @@ async fn a_binding_may_only_warn() {
 }
 
 #[tokio::test]
-async fn every_parameter_that_a_binding_refers_to_has_its_say() {
+async fn policy_runs_for_every_referenced_parameter() {
     let kind = json!({"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}});
     let policy = with(must("deployments", "object.spec.replicas <= int(params.data.most)"), &kind);
     let by_name = json!({"name": "five", "parameterNotFoundAction": "Deny"});
@@ -153,7 +153,7 @@ async fn every_parameter_that_a_binding_refers_to_has_its_say() {
 }
 
 #[tokio::test]
-async fn what_fails_or_never_ends_is_for_the_failure_policy_and_the_next_write_works() {
+async fn errors_and_timeouts_follow_failure_policy_and_recover() {
     let endless = "object.spec.replicas == 1 || [lists.range(9999)].all(l, l.all(a, l.all(b, l.all(c, a + b + c >= 0))))";
     let unknown = json!({"paramKind": {"apiVersion": "example.com/v1", "kind": "None"}});
     for (policy, said) in [
@@ -185,7 +185,7 @@ async fn what_fails_or_never_ends_is_for_the_failure_policy_and_the_next_write_w
     }
 }
 
-/// Lets somebody do just this.
+/// Creates a user with exactly these rules.
 async fn allow(world: &Fixture, user: &str, rules: Value) -> User {
     let role = json!({"metadata": {"name": user}, "rules": rules});
     world.create(resources::CLUSTER_ROLES, role).await.expect("a role");
@@ -210,7 +210,7 @@ async fn create_as(
 }
 
 #[tokio::test]
-async fn a_policy_may_ask_the_authorizer() {
+async fn policy_can_query_the_authorizer() {
     let expression = "authorizer.requestResource.check('bless').allowed() && authorizer.path('/healthz').check('get').allowed() \
         && !authorizer.serviceAccount('default', 'a').group('').resource('secrets').check('get').allowed()";
     let world = bound(&must("configmaps", expression), &json!({})).await;
@@ -232,7 +232,7 @@ async fn a_policy_may_ask_the_authorizer() {
 }
 
 #[tokio::test]
-async fn nobody_names_parameters_that_they_may_not_read() {
+async fn referencing_parameters_requires_read_access() {
     let world = Fixture::new().await;
     let rules = json!([
         {"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]},
@@ -258,7 +258,7 @@ async fn nobody_names_parameters_that_they_may_not_read() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_policy_or_a_binding_is_named_when_it_is_written() {
+async fn invalid_policies_and_bindings_are_rejected_on_write() {
     let world = Fixture::new().await;
     let valid = |more: Value| with(must("pods", "true"), &more);
     let binding =
@@ -305,7 +305,7 @@ async fn what_is_wrong_with_a_policy_or_a_binding_is_named_when_it_is_written() 
 }
 
 #[tokio::test]
-async fn a_policy_changes_a_deployment_which_gets_its_defaults_again() {
+async fn mutated_deployment_is_defaulted_again() {
     let expression = "Object{spec: Object.spec{replicas: object.spec.replicas + 100, template: Object.spec.template{
         spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'side', image: 's:1'}]}}}}";
     let world = bound(&applies("deployments", expression), &json!({})).await;
@@ -319,7 +319,7 @@ async fn a_policy_changes_a_deployment_which_gets_its_defaults_again() {
 }
 
 #[tokio::test]
-async fn a_policy_annotates_a_deployment_by_a_patch_unless_its_test_fails() {
+async fn json_patch_mutation_is_skipped_if_its_test_fails() {
     let expression = "[JSONPatch{op: 'add', path: '/metadata/annotations', value: {}},
         JSONPatch{op: 'add', path: '/metadata/annotations/' + jsonpatch.escapeKey('example.com/by'), value: request.userInfo.username},
         JSONPatch{op: 'test', path: '/spec/replicas', value: 1}]";
@@ -331,7 +331,7 @@ async fn a_policy_annotates_a_deployment_by_a_patch_unless_its_test_fails() {
 }
 
 #[tokio::test]
-async fn a_policy_is_asked_again_behind_another_if_it_wants_to_be() {
+async fn policy_is_reinvoked_if_needed() {
     let appends = |letter: &str| {
         applies("configmaps", &format!("Object{{data: {{'a': object.data.a + '{letter}'}}}}"))
     };
@@ -345,7 +345,7 @@ async fn a_policy_is_asked_again_behind_another_if_it_wants_to_be() {
 }
 
 #[tokio::test]
-async fn a_policy_that_refuses_everything_can_be_taken_away() {
+async fn deny_all_policy_can_be_deleted() {
     let world = bound(&must("*", "false"), &json!({})).await;
     assert_ne!(why(deploy(&world, "a", 1).await), "");
     world
@@ -356,7 +356,7 @@ async fn a_policy_that_refuses_everything_can_be_taken_away() {
 }
 
 #[tokio::test]
-async fn parameters_may_be_custom_objects_in_another_version_than_the_stored_one() {
+async fn parameters_may_be_custom_resources_in_a_non_storage_version() {
     let kind = json!({"paramKind": {"apiVersion": "example.org/v2", "kind": "Limit"}});
     let expression = "params.apiVersion == 'example.org/v2' && object.spec.replicas <= params.most";
     let reference = json!({"paramRef": {"name": "l", "parameterNotFoundAction": "Deny"}});

@@ -1,4 +1,4 @@
-//! What only one may have: addresses, bindings, names, and the last word in a race.
+//! Concurrency tests of exclusive resources: addresses, ports, bindings, names and conditional updates.
 
 use podium_types::GroupResource;
 
@@ -8,7 +8,7 @@ use super::*;
 const EVENTS_K8S_IO: GroupResource = GroupResource::new("events.k8s.io", "events");
 
 #[test]
-fn no_address_is_given_twice() {
+fn cluster_ips_are_never_allocated_twice() {
     block_on(async {
         let config =
             Config { service_cidr: "10.96.0.0/27".parse().expect("a range"), ..Config::default() };
@@ -65,7 +65,7 @@ fn addresses_follow_the_type_of_a_service() {
 }
 
 #[test]
-fn no_port_of_the_nodes_is_given_twice() {
+fn node_ports_are_never_allocated_twice() {
     block_on(async {
         let world = Fixture::new().await;
         let on_nodes = |name: &str, port: Option<u16>| {
@@ -77,7 +77,7 @@ fn no_port_of_the_nodes_is_given_twice() {
             service
         };
         let names: Vec<String> = (0..20).map(|number| format!("s{number}")).collect();
-        // All at the same time ask for the same port: one gets it.
+        // Of concurrent requests for one port, exactly one succeeds.
         let asked = names
             .iter()
             .map(|name| world.create(resources::SERVICES, on_nodes(name, Some(30_080))));
@@ -98,7 +98,7 @@ fn no_port_of_the_nodes_is_given_twice() {
         ports.dedup();
         assert_eq!(ports.len(), 40);
 
-        // A port goes back with the type that has it.
+        // Changing the Service type releases the port.
         let key = ObjectKey::new(resources::SERVICES, "default", "s20");
         let had = world.get(&key).await.expect("found")["spec"]["ports"][0]["nodePort"].clone();
         let inside = json!({"spec": {"type": "ClusterIP"}});
@@ -135,7 +135,7 @@ fn a_batch_of_pods_is_bound_in_one_transaction() {
 }
 
 #[test]
-fn events_are_one_thing_in_two_groups() {
+fn events_are_shared_between_both_api_groups() {
     block_on(async {
         let world = Fixture::new().await;
         let event = json!({
@@ -165,7 +165,7 @@ fn events_are_one_thing_in_two_groups() {
     });
 }
 
-/// Somebody who heard `n1` only.
+/// A heartbeat source that knows only `n1`.
 struct FakeHeartbeats;
 
 impl podium_api::host_traits::HeartbeatSource for FakeHeartbeats {
@@ -175,7 +175,7 @@ impl podium_api::host_traits::HeartbeatSource for FakeHeartbeats {
 }
 
 #[test]
-fn lease_of_a_node_is_renewed_by_reading_it() {
+fn node_lease_reports_the_last_heartbeat_on_read() {
     block_on(async {
         let mut world = Fixture::new().await;
         world.pipeline = world.pipeline.with_beats(std::sync::Arc::new(FakeHeartbeats));
@@ -208,7 +208,7 @@ fn lease_of_a_node_is_renewed_by_reading_it() {
 }
 
 #[test]
-fn first_objects_are_made_once() {
+fn bootstrap_objects_are_created_once() {
     block_on(async {
         let world = Fixture::new().await;
         let before = world.store.local().revision();
@@ -269,7 +269,7 @@ fn write() -> impl Strategy<Value = Write> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Reading and writing back under a resourceVersion loses nothing, whoever else writes.
+    /// Read-modify-write with a resourceVersion loses no concurrent updates.
     #[test]
     fn conditional_updates_lose_nothing(writes in prop::collection::vec(write(), 1..30)) {
         block_on(async {

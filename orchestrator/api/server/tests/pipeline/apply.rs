@@ -1,11 +1,11 @@
-//! Who owns what of objects, and applying them.
+//! Tests of managed fields and server-side apply.
 
 use podium_api::patch::managers_of;
 use podium_api::pipeline::WriteResult;
 
 use super::*;
 
-/// Somebody with a name of their own.
+/// Returns write options with this field manager.
 fn by(manager: &str) -> WriteOptions {
     WriteOptions { manager: manager.to_owned(), ..WriteOptions::default() }
 }
@@ -47,7 +47,7 @@ impl Fixture {
         serde_json::from_slice(&got.expect("there").json()).expect("JSON")
     }
 
-    /// Who owns what, an entry each: `kubectl Update status: .status.replicas`.
+    /// Returns one line per managed fields entry: `kubectl Update status: .status.replicas`.
     async fn owners(&self, key: &ObjectKey) -> Vec<String> {
         let object = self.seen(key).await;
         let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
@@ -71,7 +71,7 @@ fn data(data: Value) -> Value {
 }
 
 #[test]
-fn who_writes_a_field_owns_it_whatever_the_way() {
+fn every_write_verb_records_field_ownership() {
     block_on(async {
         let (world, key) = (Fixture::new().await, config_key("c"));
         let target = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
@@ -114,7 +114,7 @@ fn who_writes_a_field_owns_it_whatever_the_way() {
 }
 
 #[test]
-fn parts_of_an_object_have_owners_of_their_own() {
+fn subresources_have_separate_managers() {
     block_on(async {
         let (world, key) = (Fixture::new().await, deployment_key());
         let target = world.pipeline.collection(&resources::DEPLOYMENTS, "default").expect("served");
@@ -171,7 +171,7 @@ fn parts_of_an_object_have_owners_of_their_own() {
 }
 
 #[test]
-fn what_is_applied_is_made_shared_taken_and_removed() {
+fn apply_creates_shares_takes_over_and_prunes_fields() {
     block_on(async {
         let (world, key) = (Fixture::new().await, config_key("c"));
         let (_, is_new) = world
@@ -222,7 +222,7 @@ fn what_is_applied_is_made_shared_taken_and_removed() {
 }
 
 #[test]
-fn what_cannot_be_applied_is_refused() {
+fn invalid_apply_is_rejected() {
     block_on(async {
         let (world, key) = (Fixture::new().await, config_key("c"));
         for (change, code, why) in [
@@ -259,7 +259,7 @@ fn what_cannot_be_applied_is_refused() {
 
 /// The four patches that `kubectl apply --server-side` sends for an object that was applied from the client's side.
 #[test]
-fn kubectl_moves_an_object_from_one_way_of_applying_to_the_other() {
+fn kubectl_migrates_an_object_to_server_side_apply() {
     const LAST: &str = "kubectl.kubernetes.io/last-applied-configuration";
     const CLIENT: &str = "kubectl-client-side-apply";
     block_on(async {
@@ -300,7 +300,7 @@ fn kubectl_moves_an_object_from_one_way_of_applying_to_the_other() {
 }
 
 #[test]
-fn managers_can_be_taken_away() {
+fn managed_fields_can_be_cleared() {
     block_on(async {
         let (world, key) = (Fixture::new().await, config_key("c"));
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -319,7 +319,7 @@ fn managers_can_be_taken_away() {
 }
 
 #[test]
-fn what_the_cluster_writes_is_noted_in_brief_and_told_in_full() {
+fn cluster_writes_store_compact_managers_and_serve_them_in_full() {
     block_on(async {
         let (world, key) = (Fixture::new().await, pod_key("p"));
         let target = world.pipeline.collection(&resources::PODS, "default").expect("served");

@@ -1,4 +1,4 @@
-//! What clients of a real API server rely on, and no other test says.
+//! Tests of other kube-apiserver behaviours that clients rely on.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn since(revision: u64) -> WatchOptions {
 }
 
 #[test]
-fn a_watch_begins_where_it_is_told_and_all_hear_the_same() {
+fn watches_start_at_their_revision_and_see_the_same_events() {
     block_on(async {
         let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("created");
@@ -30,14 +30,14 @@ fn a_watch_begins_where_it_is_told_and_all_hear_the_same() {
         let all = follow(first.revision, 4).await;
         let names: Vec<&str> = all.iter().map(|(told, _)| told.as_str()).collect();
         assert_eq!(names, ["MODIFIED a", "MODIFIED a", "ADDED b", "DELETED a"]);
-        // Whoever comes later, or begins again behind what it has seen, hears the same in the same order.
+        // Later and resumed watches see the same events in the same order.
         assert_eq!(follow(first.revision, 4).await, all);
         assert_eq!(follow(second.revision, 3).await, all[1..]);
     });
 }
 
 #[test]
-fn a_finalizer_keeps_a_namespace() {
+fn finalizer_blocks_namespace_removal() {
     block_on(async {
         let world = Fixture::new().await;
         let key = ObjectKey::of_namespace("n");
@@ -65,7 +65,7 @@ fn a_finalizer_keeps_a_namespace() {
 }
 
 #[test]
-fn a_pods_generation_counts_what_is_asked_of_it() {
+fn pod_generation_tracks_spec_changes() {
     block_on(async {
         let world = Fixture::new().await;
         let made = world.create(resources::PODS, pod("p")).await.expect("created").object;
@@ -95,7 +95,7 @@ fn a_pods_generation_counts_what_is_asked_of_it() {
 }
 
 #[test]
-fn a_class_keeps_its_value() {
+fn priority_class_value_is_immutable() {
     block_on(async {
         let world = Fixture::new().await;
         let class = json!({"metadata": {"name": "c"}, "value": 7});
@@ -109,7 +109,7 @@ fn a_class_keeps_its_value() {
 }
 
 #[test]
-fn a_quotas_status_says_its_limits_again_whoever_writes_others() {
+fn quota_status_limits_are_restored_from_the_spec() {
     block_on(async {
         let world = Fixture::new().await;
         let quota = json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": {"pods": "5"}}});
@@ -125,7 +125,7 @@ fn a_quotas_status_says_its_limits_again_whoever_writes_others() {
 }
 
 #[test]
-fn data_without_a_name_is_refused() {
+fn empty_data_key_is_rejected() {
     block_on(async {
         let world = Fixture::new().await;
         for (resource, value) in [(resources::CONFIG_MAPS, "v"), (resources::SECRETS, "dg==")] {
@@ -137,7 +137,7 @@ fn data_without_a_name_is_refused() {
 }
 
 #[test]
-fn a_pod_gets_what_its_runtime_class_says_and_needs_one_that_nodes_have() {
+fn runtime_class_is_applied_and_needs_a_supported_handler() {
     block_on(async {
         let world = Fixture::new().await;
         let scheduling = json!({"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k", "operator": "Exists"}]});

@@ -1,4 +1,4 @@
-//! Requests for certificates and bundles of them: who may decide on them, and what they may hold.
+//! Tests of authorization and validation for CertificateSigningRequests and ClusterTrustBundles.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::*;
 
-/// What `openssl req -new -subj /CN=jane/O=dev/O=ops` makes, in base64.
+/// Base64 output of `openssl req -new -subj /CN=jane/O=dev/O=ops`.
 const REQUEST: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlJQkVEQ0J0d0lCQURBck1RMHdDd1lEVlFRRERBUnFZVzVsTVF3d0NnWURWUVFLREFOa1pYWXhEREFLQmdOVgpCQW9NQTI5d2N6QlpNQk1HQnlxR1NNNDlBZ0VHQ0NxR1NNNDlBd0VIQTBJQUJNcUpCUGhvK2dvRFUwWUVrQXVyCnRkdUhiR3c4d0IzOE9hanZxVEJUNVhtMFNVcDhDU1BJWXQ4RzNJR2RKN2NPM280L0ErOXFHNmxOM0VGSjlFYkcKT3h1Z0tqQW9CZ2txaGtpRzl3MEJDUTR4R3pBWk1CY0dBMVVkRVFRUU1BNkNER3BoYm1VdVpYaGhiWEJzWlRBSwpCZ2dxaGtqT1BRUURBZ05JQURCRkFpQkg4L2VtQzd6NFB3R2dxUFBVa1RCbDZLNU10NlhNT3JSYlJ4emRTZHRhCkxnSWhBSUV6d2JjTUxpS1R5Zk5Tc1pxWE9SUk8zOFJuWDh4ZDJVbzRNU1E4czNBegotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
 
-/// Lets everybody do everything, but speak for the signers of one domain only.
+/// An authorizer that allows everything, but limits signers to one domain.
 pub(super) struct OneDomain;
 
 impl Authorizer for OneDomain {
@@ -32,7 +32,7 @@ impl Authorizer for OneDomain {
 }
 
 #[test]
-fn only_who_may_speak_for_a_signer_decides_on_its_requests() {
+fn csr_decisions_require_signer_permission() {
     block_on(async {
         let world = Fixture::new().await;
         for (name, signer) in [("ours", "example.com/a"), ("theirs", "example.org/a")] {
@@ -81,17 +81,17 @@ fn bundle(name: &str, signer: &str, anchors: &str) -> Value {
 }
 
 #[test]
-fn a_bundle_holds_certificates_of_authorities_and_nothing_else() {
+fn trust_bundle_accepts_only_ca_certificates() {
     block_on(async {
         let world = Fixture::new().await;
         let good = bundle("roots", "", &format!("ours\n{}theirs\n{}", anchor(), anchor()));
         world.create(resources::CLUSTER_TRUST_BUNDLES, good).await.expect("taken");
         let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", "roots");
         for (second, why) in [
-            (certificate(IsCa::NoCa), "block 1 is not the certificate of an authority"),
-            (certificate(IsCa::ExplicitNoCa), "block 1 is not the certificate of an authority"),
-            (pem::write([vec![1, 2, 3]]), "block 1 is no X.509 certificate"),
-            (KeyPair::generate().expect("a key").serialize_pem(), "block 1 is no CERTIFICATE"),
+            (certificate(IsCa::NoCa), "block 1 is not a CA certificate"),
+            (certificate(IsCa::ExplicitNoCa), "block 1 is not a CA certificate"),
+            (pem::write([vec![1, 2, 3]]), "block 1 is not an X.509 certificate"),
+            (KeyPair::generate().expect("a key").serialize_pem(), "block 1 is not a CERTIFICATE"),
         ] {
             let anchors = format!("{}{second}", anchor());
             let made = world.create(resources::CLUSTER_TRUST_BUNDLES, bundle("b", "", &anchors));
@@ -105,7 +105,7 @@ fn a_bundle_holds_certificates_of_authorities_and_nothing_else() {
 }
 
 #[test]
-fn only_who_may_attest_for_a_signer_writes_its_bundles() {
+fn trust_bundle_writes_require_attest_permission() {
     block_on(async {
         let world = Fixture::new().await;
         let pipeline = world.pipeline.clone().with_authorizer(Arc::new(OneDomain));
@@ -170,7 +170,7 @@ fn bundles_are_read_by_service_accounts_and_nodes() {
 }
 
 #[test]
-fn a_pod_keeps_the_empty_selector_that_chooses_all_bundles() {
+fn pod_keeps_an_empty_trust_bundle_selector() {
     block_on(async {
         let world = Fixture::new().await;
         let source = json!({"signerName": "example.com/a", "labelSelector": {}, "path": "roots"});

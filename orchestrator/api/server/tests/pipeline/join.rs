@@ -1,4 +1,4 @@
-//! Who is let into a cluster, by which token, and who stays out.
+//! Tests of join tokens, machine approval and machine removal.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,7 @@ use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 
 use super::*;
 
-/// The machine whose key is `[key]`, with the token whose public half is that byte 32 times; 0 for the config's.
+/// Builds a join request with key `[key]`. The token's public key is the `token` byte repeated 32 times; 0 selects the config's token.
 fn applies(name: &str, key: u8, token: u8) -> JoinAttempt {
     JoinAttempt {
         name: name.to_owned(),
@@ -47,7 +47,7 @@ async fn refused(world: &Fixture, application: JoinAttempt, words: &str) {
 }
 
 #[test]
-fn a_token_admits_as_many_as_it_is_for_and_gives_its_right() {
+fn token_enforces_its_use_limit_and_grants_its_role() {
     block_on(async {
         let world = Fixture::new().await;
         let key = token(&world, 1, json!({"uses": 2})).await;
@@ -75,7 +75,7 @@ fn a_token_admits_as_many_as_it_is_for_and_gives_its_right() {
 }
 
 #[test]
-fn an_old_token_lets_nobody_in() {
+fn expired_token_is_rejected() {
     block_on(async {
         let world = Fixture::new().await;
         let worker = JoinAttempt { may_vote: false, ..applies("n1", 1, 0) };
@@ -94,7 +94,7 @@ fn an_old_token_lets_nobody_in() {
 }
 
 #[test]
-fn what_is_removed_stays_out_with_its_key_and_with_a_fresh_one() {
+fn removed_machine_cannot_rejoin_with_old_or_new_key() {
     for is_expelled in [false, true] {
         block_on(async {
             let world = Fixture::new().await;
@@ -124,7 +124,7 @@ fn what_is_removed_stays_out_with_its_key_and_with_a_fresh_one() {
 }
 
 #[test]
-fn an_approval_is_for_one_key_and_costs_no_use_before() {
+fn approval_is_per_key_and_pending_joins_do_not_use_the_token() {
     block_on(async {
         let world = Fixture::new().await;
         token(&world, 1, json!({"approval": true, "uses": 1, "right": "Voter"})).await;
@@ -142,7 +142,7 @@ fn an_approval_is_for_one_key_and_costs_no_use_before() {
 }
 
 #[test]
-fn a_node_says_neither_which_token_it_came_by_nor_which_addresses_are_proven() {
+fn node_cannot_change_its_token_label_or_proven_addresses() {
     block_on(async {
         let world = Fixture::new().await;
         let own = admitted(&world, applies("n1", 1, 0)).await;
@@ -151,9 +151,9 @@ fn a_node_says_neither_which_token_it_came_by_nor_which_addresses_are_proven() {
         let target = world.pipeline.target(&key).expect("served");
         for (metadata, words) in [
             (json!({"finalizers": ["a.b/c"]}), "finalizers"),
-            (json!({"labels": {LABEL: null}}), "which token it came by"),
-            (json!({"annotations": {PROVEN_ADDRESSES: null}}), "addresses are proven"),
-            (json!({"annotations": {PROVEN_ADDRESSES: "8.8.8.8"}}), "addresses are proven"),
+            (json!({"labels": {LABEL: null}}), "its join token label"),
+            (json!({"annotations": {PROVEN_ADDRESSES: null}}), "its proven addresses"),
+            (json!({"annotations": {PROVEN_ADDRESSES: "8.8.8.8"}}), "its proven addresses"),
         ] {
             let mut changed = own.clone();
             json_patch::merge(&mut changed["metadata"], &metadata);

@@ -1,4 +1,4 @@
-//! Which pools there may be, and what a cloud's controllers may do.
+//! Tests of AddressPool admission and cloud-controller-manager permissions.
 
 use podium_api::step_executor;
 use podium_types::Step;
@@ -10,7 +10,7 @@ fn pool(name: &str, addresses: &str) -> Value {
 }
 
 #[test]
-fn a_pool_shares_no_address_with_another_nor_with_the_cluster() {
+fn address_pool_cannot_overlap_pools_or_cluster_ranges() {
     block_on(async {
         let world = Fixture::new().await;
         let lan = pool("lan", "192.0.2.200-192.0.2.202");
@@ -30,13 +30,13 @@ fn a_pool_shares_no_address_with_another_nor_with_the_cluster() {
         let lan = ObjectKey::new(resources::ADDRESS_POOLS, "", "lan");
         let api = |address: &str| json!({"spec": {"apiAddress": address}});
         let refusal = told_of(world.merge(&lan, "", api("192.0.2.200")).await).2;
-        assert!(refusal.ends_with("the Service default/web has it"), "{refusal}");
+        assert!(refusal.ends_with("already in use by Service default/web"), "{refusal}");
         world.merge(&lan, "", api("192.0.2.201")).await.expect("a pool does not overlap itself");
     });
 }
 
 #[test]
-fn the_controllers_of_a_cloud_complete_nodes_and_services_and_nothing_else() {
+fn cloud_controllers_may_update_only_nodes_and_services() {
     block_on(async {
         let world = Fixture::new().await;
         let spec = podium_api::client::JoinRequest::node_spec("n1", true);

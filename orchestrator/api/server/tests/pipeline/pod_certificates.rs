@@ -1,4 +1,4 @@
-//! Requests for the certificates of pods: who makes them, who reads them, and what answers them.
+//! Tests of creating, reading and signing PodCertificateRequests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const REQUESTS: GroupResource = resources::POD_CERTIFICATE_REQUESTS;
 struct Scenario {
     world: Fixture,
     key: KeyPair,
-    /// Of a good request for `p`.
+    /// The spec of a valid request for `p`.
     spec: Value,
     /// The uids of `q` and of the account `other`.
     others: [String; 2],
@@ -54,7 +54,7 @@ impl Scenario {
         Self { world, key, spec, others: [q, other] }
     }
 
-    /// Makes the good request, but for some fields.
+    /// Creates the valid request with some fields overridden.
     async fn ask(&self, user: &User, name: &str, but: &Value) -> Result<(), Status> {
         let mut request = json!({"metadata": {"name": name}, "spec": self.spec});
         for (field, value) in but.as_object().into_iter().flatten() {
@@ -82,7 +82,7 @@ fn issued(key: &KeyPair) -> Value {
 }
 
 #[test]
-fn only_its_node_asks_for_the_certificate_of_a_pod_and_says_what_is_so() {
+fn only_the_pods_node_may_create_an_accurate_request() {
     block_on(async {
         let scene = Scenario::new().await;
         let (node, [q, other]) = (User::node("n1", None), &scene.others);
@@ -116,7 +116,7 @@ fn only_its_node_asks_for_the_certificate_of_a_pod_and_says_what_is_so() {
 }
 
 #[test]
-fn a_node_reads_its_own_requests_and_answers_none() {
+fn node_reads_its_own_requests_and_cannot_sign_them() {
     block_on(async {
         let scene = Scenario::new().await;
         let (n1, n2) = (User::node("n1", None), User::node("n2", None));
@@ -138,7 +138,7 @@ fn a_node_reads_its_own_requests_and_answers_none() {
 }
 
 #[test]
-fn a_signer_answers_its_own_requests_with_a_certificate_for_their_key() {
+fn signer_issues_only_its_own_requests_with_a_matching_key() {
     block_on(async {
         let scene = Scenario::new().await;
         let node = User::node("n1", None);
@@ -161,7 +161,12 @@ fn a_signer_answers_its_own_requests_with_a_certificate_for_their_key() {
         };
         for (name, status, refusal, why) in [
             ("theirs", good.clone(), 403, "not permitted to sign"),
-            ("ours", issued(&KeyPair::generate().expect("a key")), 422, "for another key"),
+            (
+                "ours",
+                issued(&KeyPair::generate().expect("a key")),
+                422,
+                "does not match the request's public key",
+            ),
             ("ours", but("certificateChain", "words"), 422, "must hold a certificate"),
             ("ours", but("notAfter", "2026-11-21T12:00:00Z"), 422, "status.notAfter: "),
         ] {

@@ -1,10 +1,10 @@
-//! The pod network grows in a cluster that runs.
+//! Tests of expanding the pod network in a running cluster.
 
 use podium_api::pipeline::PodRange;
 
 use super::*;
 
-/// With parts for two nodes.
+/// Returns a cluster with pod CIDRs for two nodes.
 async fn small() -> Fixture {
     let pods = PodRange { cidr: "10.244.0.0/23".parse().expect("a range"), node_prefix: 24 };
     Fixture::with(Config { pods: Some(pods), ..Config::default() }).await
@@ -20,7 +20,7 @@ async fn join(world: &Fixture, name: &str) -> Result<Value, Status> {
 }
 
 #[test]
-fn a_full_pod_network_grows_and_keeps_what_nodes_have() {
+fn full_pod_network_expands_and_keeps_node_cidrs() {
     block_on(async {
         let (world, key) = (small().await, ObjectKey::new(resources::POD_NETWORKS, "", "cluster"));
         assert_eq!(join(&world, "n1").await.expect("room"), "10.244.0.0/24");
@@ -46,16 +46,16 @@ fn a_full_pod_network_grows_and_keeps_what_nodes_have() {
 }
 
 #[test]
-fn the_pod_network_takes_nobodys_addresses() {
+fn pod_network_cannot_overlap_used_addresses() {
     block_on(async {
         let world = small().await;
         let status = json!({"addresses": [{"type": "InternalIP", "address": "10.130.0.7"}]});
         let node = json!({"metadata": {"name": "n1"}, "status": status});
         world.create(resources::NODES, node).await.expect("a node");
         for (cidr, why) in [
-            ("10.245.0.0/16", "must hold 10.244.0.0/23, the config's cluster.podCIDR"),
+            ("10.245.0.0/16", "must contain 10.244.0.0/23, the config's cluster.podCIDR"),
             ("10.0.0.0/8", "the addresses of Services"),
-            ("10.128.0.0/9", "holds 10.130.0.7, the address of node n1"),
+            ("10.128.0.0/9", "contains 10.130.0.7, the address of node n1"),
             ("10.244.0.0/10", "must be in canonical form (\"10.192.0.0/10\")"),
             ("fd00::/64", "(e.g. 10.192.0.0/10)"),
         ] {

@@ -1,4 +1,4 @@
-//! What may be done to a pod that exists: containers for debugging, another size, another wait in crash loops.
+//! Tests of pod updates: ephemeral containers, in-place resize and crash loop backoff settings.
 
 use podium_api::pipeline::WriteResult;
 use podium_types::kinds::core::pod::{EPHEMERAL_CONTAINERS, RESIZE, restart_delay};
@@ -28,7 +28,7 @@ async fn resize(world: &Fixture, resources: Value) -> Result<WriteResult, Status
 }
 
 #[test]
-fn ephemeral_containers_are_only_added_and_only_by_their_own_path() {
+fn ephemeral_containers_are_append_only_via_their_subresource() {
     block_on(async {
         let world = world_with_pod().await;
         let write = async |part: &str, list: Value| {
@@ -58,7 +58,7 @@ fn ephemeral_containers_are_only_added_and_only_by_their_own_path() {
         write(EPHEMERAL_CONTAINERS, json!([second, first])).await.expect("added");
         let mut born = pod("q");
         born["spec"]["ephemeralContainers"] = json!([first]);
-        assert_refused(world.create(resources::PODS, born).await, "a pod that exists");
+        assert_refused(world.create(resources::PODS, born).await, "an existing pod");
     });
 }
 
@@ -95,7 +95,7 @@ fn resize_changes_cpu_and_memory_and_nothing_else() {
 }
 
 #[test]
-fn resize_keeps_to_limit_ranges_and_frees_quota_only_when_it_is_done() {
+fn resize_honours_limit_ranges_and_frees_quota_when_done() {
     block_on(async {
         let world = world_with_pod().await;
         let with = |spec| json!({"metadata": {"name": "q", "namespace": "default"}, "spec": spec});
@@ -120,7 +120,7 @@ fn resize_keeps_to_limit_ranges_and_frees_quota_only_when_it_is_done() {
 }
 
 #[test]
-fn waits_of_crash_loops_are_checked_in_pods_and_templates() {
+fn crash_loop_backoff_is_validated_in_pods_and_templates() {
     block_on(async {
         let world = world_with_pod().await;
         let said = |first| json!({restart_delay::FIRST: first, restart_delay::LONGEST: "60"});

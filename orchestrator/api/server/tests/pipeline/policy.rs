@@ -1,4 +1,4 @@
-//! What a cluster and a namespace ask of new pods, and allow: priority classes, limit ranges, quotas, disruption budgets.
+//! Tests of PriorityClasses, LimitRanges, ResourceQuotas and PodDisruptionBudgets.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,7 +13,7 @@ use super::*;
 
 const SOME: &str = "100m";
 
-/// A container that asks for so much of a processor, or says nothing.
+/// Returns a pod with an optional CPU request.
 fn pod_with(name: &str, cpu: Option<&str>) -> Value {
     let mut pod = pod(name);
     if let Some(cpu) = cpu {
@@ -60,7 +60,7 @@ fn pods_have_the_priority_of_their_class_or_of_the_default_one() {
 }
 
 #[test]
-fn a_limit_range_completes_containers_and_refuses_what_it_does_not_allow() {
+fn limit_range_defaults_containers_and_rejects_violations() {
     block_on(async {
         let world = Fixture::new().await;
         let limits =
@@ -80,7 +80,7 @@ fn a_limit_range_completes_containers_and_refuses_what_it_does_not_allow() {
 }
 
 #[test]
-fn a_quota_counts_what_is_there_and_what_comes_and_goes() {
+fn quota_tracks_existing_created_and_deleted_objects() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::PODS, pod_with("a", Some(SOME))).await.expect("created");
@@ -113,7 +113,7 @@ fn a_quota_counts_what_is_there_and_what_comes_and_goes() {
     });
 }
 
-/// Makes a pod while something else is admitted.
+/// A plugin that creates a pod during another object's admission.
 struct ConcurrentWriter(Pipeline);
 
 impl ValidatingPlugin for ConcurrentWriter {
@@ -131,7 +131,7 @@ impl ValidatingPlugin for ConcurrentWriter {
 }
 
 #[test]
-fn a_quota_counts_what_came_while_it_was_admitted() {
+fn quota_counts_objects_created_during_its_admission() {
     block_on(async {
         let world = Fixture::new().await;
         let mut admission = AdmissionChain::default();
@@ -146,7 +146,7 @@ fn a_quota_counts_what_came_while_it_was_admitted() {
 }
 
 #[test]
-fn a_quota_goes_with_its_last_finalizer() {
+fn quota_is_removed_with_its_last_finalizer() {
     block_on(async {
         let world = Fixture::new().await;
         let mut wanted = quota(&json!({"pods": "0"}));
@@ -162,11 +162,11 @@ fn a_quota_goes_with_its_last_finalizer() {
 }
 
 #[test]
-fn writers_at_once_do_not_pass_a_quota_together() {
+fn concurrent_writers_cannot_exceed_a_quota() {
     let world = block_on(Fixture::new());
     block_on(world.create(resources::RESOURCE_QUOTAS, quota(&json!({"pods": "10"}))))
         .expect("created");
-    // As many servers as a cluster has at the most, each with writers of its own.
+    // Use the maximum number of API servers, each with its own writers.
     let server = |server: usize| {
         let clock = world.clock.clone();
         let store = Arc::new(world.store.clone());
@@ -192,7 +192,7 @@ fn writers_at_once_do_not_pass_a_quota_together() {
 }
 
 #[test]
-fn a_budget_lets_go_of_as_many_pods_as_it_says() {
+fn pdb_allows_only_its_budget_of_evictions() {
     block_on(async {
         let world = Fixture::new().await;
         for name in ["a", "b"] {

@@ -1,4 +1,4 @@
-//! The roles that every cluster has, and what becomes of them with another version.
+//! Tests of the default RBAC roles and their reconciliation.
 
 use podium_api::authorization::rbac::defaults;
 use podium_api::bootstrap;
@@ -18,7 +18,7 @@ async fn lead_again(world: &Fixture) {
 }
 
 #[test]
-fn default_roles_are_there_and_complete_from_the_start() {
+fn default_roles_are_complete_after_bootstrap() {
     block_on(async {
         let world = Fixture::new().await;
         assert_eq!(defaults::reconcile(&world.store.local()), []);
@@ -36,7 +36,7 @@ fn default_roles_are_there_and_complete_from_the_start() {
 }
 
 #[test]
-fn default_roles_get_back_what_is_missing_and_keep_what_was_added() {
+fn role_reconciliation_restores_rules_and_keeps_additions() {
     block_on(async {
         let world = Fixture::new().await;
         let own = json!({"verbs": ["get"], "nonResourceURLs": ["/own"]});
@@ -73,7 +73,7 @@ fn default_roles_get_back_what_is_missing_and_keep_what_was_added() {
 }
 
 #[test]
-fn roles_and_bindings_have_the_shape_that_they_need() {
+fn roles_and_bindings_are_validated() {
     block_on(async {
         let world = Fixture::new().await;
         let refused =
@@ -95,7 +95,7 @@ fn roles_and_bindings_have_the_shape_that_they_need() {
 }
 
 #[test]
-fn who_takes_the_address_of_the_api_keeps_nobody_from_leading() {
+fn taken_api_service_address_does_not_block_the_leader() {
     block_on(async {
         let world = Fixture::new().await;
         let own = ObjectKey::new(resources::SERVICES, "default", "kubernetes");

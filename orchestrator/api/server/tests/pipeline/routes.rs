@@ -1,4 +1,4 @@
-//! What comes with the image, and what Ingresses are given.
+//! Tests of bundled CRDs and Ingress admission.
 
 use podium_api::builtin_objects;
 use podium_types::gateway::{GATEWAY_CLASSES, GROUP, HOSTS_SINCE, HTTP_ROUTES};
@@ -6,7 +6,7 @@ use podium_types::gateway::{GATEWAY_CLASSES, GROUP, HOSTS_SINCE, HTTP_ROUTES};
 use super::*;
 
 #[test]
-fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
+fn bundled_crds_apply_defaults_and_yield_to_upstream_ones() {
     block_on(async {
         let world = Fixture::new().await;
         builtin_objects::ensure(&world.pipeline).await.expect("made");
@@ -44,7 +44,7 @@ fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
 }
 
 #[test]
-fn an_ingress_gets_the_default_class_and_cannot_say_since_when_it_has_a_host() {
+fn ingress_gets_default_class_and_cannot_backdate_host_claims() {
     block_on(async {
         let world = Fixture::new().await;
         builtin_objects::ensure(&world.pipeline).await.expect("made");

@@ -1,4 +1,4 @@
-//! A store that is full, and what nodes may put into it.
+//! Tests of the storage quota and node write limits.
 
 use podium_store::StoreHandle as _;
 
@@ -10,7 +10,7 @@ fn large(name: &str) -> Value {
     map
 }
 
-/// A cluster whose store takes 96 KiB, with as many large ConfigMaps as that holds, and a Deployment from before.
+/// Returns a cluster with one Deployment and a 96 KiB quota filled with large ConfigMaps.
 async fn full() -> (Fixture, usize) {
     let world = Fixture::with(Config { store_bytes: Some(96 * 1024), ..Config::default() }).await;
     world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
@@ -30,11 +30,11 @@ async fn full() -> (Fixture, usize) {
 }
 
 #[test]
-fn a_full_store_refuses_what_is_new_or_grows() {
+fn full_store_rejects_creation_and_growth() {
     block_on(async {
         let (world, _) = full().await;
         let before = world.store.local().bytes();
-        // More than a whole one of them, for which there was no room.
+        // Grow by more than the ConfigMap that did not fit.
         let more = json!({"data": {"b": "x".repeat(11_000)}});
         assert_eq!(told_of(world.merge(&config_key("0"), "", more).await).0, 507);
         let target = world.pipeline.collection(&resources::PODS, "default").expect("served");
@@ -47,7 +47,7 @@ fn a_full_store_refuses_what_is_new_or_grows() {
 }
 
 #[test]
-fn a_full_store_still_notes_what_is_and_can_be_emptied() {
+fn full_store_accepts_cluster_updates_and_deletes() {
     block_on(async {
         let (world, maps) = full().await;
         let scaled = json!({"spec": {"replicas": 0}});
@@ -75,7 +75,7 @@ fn a_full_store_still_notes_what_is_and_can_be_emptied() {
 }
 
 #[test]
-fn an_event_of_a_node_is_small_and_not_from_the_future() {
+fn node_events_are_size_limited_and_not_future_dated() {
     block_on(async {
         let world = Fixture::new().await;
         let target = world.pipeline.collection(&resources::EVENTS, "default").expect("served");

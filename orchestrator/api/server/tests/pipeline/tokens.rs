@@ -1,4 +1,4 @@
-//! Tokens of ServiceAccounts: what they say, how long they count, and how pods get them.
+//! Tests of service account tokens: claims, validity and mounting into pods.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,7 +8,7 @@ use podium_types::GroupResource;
 
 use super::*;
 
-/// Gives the cluster keys.
+/// Creates the cluster's token-signing keys.
 async fn with_keys(world: &Fixture) {
     let keys = tokens::beginning(TransactionId(1)).expect("keys");
     world.store.submit(keys).await.expect("committed");
@@ -48,7 +48,7 @@ fn token(answer: &Value) -> String {
     answer["status"]["token"].as_str().expect("a token").to_owned()
 }
 
-/// What a token says.
+/// Decodes a token's claims.
 fn claims(answer: &Value) -> Value {
     let token = token(answer);
     let part = token.split('.').nth(1).expect("three parts");
@@ -71,7 +71,7 @@ async fn remove(world: &Fixture, resource: GroupResource, name: &str) {
 }
 
 #[test]
-fn a_token_says_what_those_of_kubernetes_say() {
+fn token_claims_match_kubernetes() {
     block_on(async {
         let world = cluster().await;
         let node = json!({"metadata": {"name": "n1"}});
@@ -124,7 +124,7 @@ fn a_token_says_what_those_of_kubernetes_say() {
 }
 
 #[test]
-fn a_token_ends_with_its_time_and_with_what_it_is_bound_to() {
+fn token_expires_by_time_and_with_its_bound_object() {
     block_on(async {
         let world = cluster().await;
         let secret = json!({"metadata": {"name": "s", "namespace": "default"}});
@@ -163,7 +163,7 @@ fn a_token_ends_with_its_time_and_with_what_it_is_bound_to() {
 }
 
 #[test]
-fn a_token_is_for_those_whom_it_names() {
+fn token_is_valid_only_for_its_audiences() {
     block_on(async {
         let world = cluster().await;
         let wish = json!({"audiences": ["vault", "bank"]});
@@ -185,7 +185,7 @@ fn a_token_is_for_those_whom_it_names() {
 }
 
 #[test]
-fn requests_for_tokens_that_cannot_be_are_refused() {
+fn invalid_token_requests_are_rejected() {
     block_on(async {
         let world = cluster().await;
         world.create(resources::PODS, pod("p")).await.expect("created");
@@ -233,7 +233,7 @@ fn requests_for_tokens_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_node_gets_tokens_of_its_own_pods_alone() {
+fn node_gets_tokens_only_for_its_own_pods() {
     block_on(async {
         let world = cluster().await;
         let mut uids = Vec::new();
@@ -270,7 +270,7 @@ fn a_node_gets_tokens_of_its_own_pods_alone() {
 }
 
 #[test]
-fn pods_get_their_way_to_the_api_unless_somebody_does_not_want_it() {
+fn token_volume_is_mounted_unless_opted_out() {
     block_on(async {
         let world = cluster().await;
         let account = json!({

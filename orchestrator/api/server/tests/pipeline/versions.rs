@@ -27,7 +27,7 @@ fn with_strict_groups(mut pod: Value) -> Value {
 }
 
 #[test]
-fn fields_of_a_later_version_outlive_what_clients_of_this_one_write() {
+fn newer_release_fields_survive_client_writes() {
     block_on(async {
         let world = Fixture::new().await;
         let kinds =

@@ -1,4 +1,4 @@
-//! Roles, reviews, impersonation, and people who are let in and out again.
+//! Tests of RBAC, access reviews, impersonation, and adding and removing users.
 
 use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::person::PEOPLE;
@@ -17,7 +17,7 @@ fn binding(role: &str, user: &str) -> Value {
     })
 }
 
-/// What somebody gets for a request; code and answer.
+/// Sends a request as a user and returns the status code and body.
 async fn ask(
     server: &TestServer,
     who: Identity,
@@ -34,7 +34,7 @@ async fn ask(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_role_counts_where_it_is_bound_and_for_as_long() {
+async fn role_applies_only_where_and_while_bound() {
     let server = server().await;
     let code = async |path: &str| {
         let bob = server.pki.identity("bob", &["team"]);
@@ -57,7 +57,7 @@ async fn a_role_counts_where_it_is_bound_and_for_as_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_external_address_takes_a_right_that_no_namespace_gives() {
+async fn external_ip_requires_a_cluster_wide_permission() {
     const SERVICES: &str = "/api/v1/namespaces/default/services";
     let server = server().await;
     server
@@ -91,7 +91,7 @@ async fn an_external_address_takes_a_right_that_no_namespace_gives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gives_away_what_they_do_not_have() {
+async fn rbac_prevents_privilege_escalation() {
     let server = server().await;
     let bindings = format!("{RBAC}/namespaces/default/rolebindings");
     let roles = format!("{RBAC}/namespaces/default/roles");
@@ -134,7 +134,7 @@ async fn nobody_gives_away_what_they_do_not_have() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reviews_say_what_the_authorizer_would() {
+async fn access_reviews_match_the_authorizer() {
     let server = server().await;
     let bindings = format!("{RBAC}/namespaces/default/rolebindings");
     server.create(&bindings, &binding("admin", "ada")).await;
@@ -183,7 +183,7 @@ async fn reviews_say_what_the_authorizer_would() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_may_impersonate_one_user_is_taken_for_no_other() {
+async fn impersonation_is_limited_to_the_permitted_user() {
     let server = server().await;
     server
         .create(&format!("{RBAC}/namespaces/default/rolebindings"), &binding("view", "bob"))
@@ -219,7 +219,7 @@ async fn whoever_may_impersonate_one_user_is_taken_for_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_who_is_removed_is_out_at_once_with_all_that_goes_on() {
+async fn deleting_a_person_revokes_access_and_closes_streams() {
     let server = server().await;
     let add = async || {
         let user = server.create(PEOPLE_PATH, &json!({"metadata": {"name": "anna"}})).await;
@@ -255,7 +255,7 @@ async fn a_person_who_is_removed_is_out_at_once_with_all_that_goes_on() {
     server.stop().await;
 }
 
-/// Says what it was asked.
+/// A signer that echoes its arguments.
 struct Echo;
 
 impl ClientCertSigner for Echo {
@@ -265,7 +265,7 @@ impl ClientCertSigner for Echo {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_names_the_user_that_is_there() {
+async fn issued_certificate_identifies_the_current_person() {
     let server = server().await;
     let (path, body) = (format!("{PEOPLE_PATH}/anna/certificate"), "a request");
     assert_eq!(server.call("POST", &path, &[], body).await.0, 404);

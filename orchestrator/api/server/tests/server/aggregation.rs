@@ -1,4 +1,4 @@
-//! API servers of others behind this one.
+//! Tests of the API aggregation layer.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl FrontProxy for TestFrontProxy {
     }
 }
 
-/// A cluster, and another server that has read whom to believe.
+/// A cluster and an extension API server that has loaded its authentication config.
 struct Fixture {
     server: TestServer,
     aggregator: Arc<Aggregator>,
@@ -69,7 +69,7 @@ impl Fixture {
         both
     }
 
-    /// The same with a pod behind the Service, and these APIServices available.
+    /// Starts both with a pod behind the Service and these APIServices available.
     async fn serving(names: &[&str]) -> Self {
         let both = Self::start().await;
         both.add_service(443).await;
@@ -128,7 +128,7 @@ impl Fixture {
         self.server.call(method, path, &[], "").await.0
     }
 
-    /// What is at a path, once it is so.
+    /// Waits until the object at `path` satisfies the predicate.
     async fn until(&self, path: &str, is_so: impl Fn(&Value) -> bool) -> Value {
         let store = self.server.pipeline.store();
         let mut changes = store.watch("/", store.local().revision()).expect("a watch");
@@ -176,7 +176,7 @@ fn each(list: &Value, field: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registered_server_is_a_part_of_the_api() {
+async fn aggregated_server_is_served_as_part_of_the_api() {
     let both = Fixture::serving(&[WARDLE]).await;
     let (server, registration) = (&both.server, format!("{API_SERVICES}/{WARDLE}"));
     let group = both.read("/apis/wardle.example.com").await;
@@ -216,7 +216,7 @@ async fn a_registered_server_is_a_part_of_the_api() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_other_server_hears_who_asks_and_nothing_that_they_claim() {
+async fn aggregated_server_gets_the_real_identity_not_forged_headers() {
     let both = Fixture::serving(&[WARDLE]).await;
     let claims = [
         ("x-remote-user", "admin"),
@@ -278,7 +278,7 @@ async fn the_other_server_hears_who_asks_and_nothing_that_they_claim() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_to_another_server_can_be_upgraded() {
+async fn aggregated_connection_can_be_upgraded() {
     let both = Fixture::serving(&[WARDLE]).await;
     let stream = both.server.connect(Some(both.server.pki.self_signed(true))).await.expect("TLS");
     let spoken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
@@ -294,7 +294,7 @@ async fn a_connection_to_another_server_can_be_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_user_cannot_take_all_connections_to_other_servers() {
+async fn one_user_cannot_exhaust_aggregation_connections() {
     let both = Fixture::serving(&[WARDLE]).await;
     let (path, mut watches) = (format!("{FLUNDERS}?watch=1"), Vec::new());
     let refused = loop {
@@ -312,7 +312,7 @@ async fn one_user_cannot_take_all_connections_to_other_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_not_available_says_why() {
+async fn unavailable_api_service_reports_the_reason() {
     let both = Fixture::start().await;
     let registration = format!("{API_SERVICES}/{WARDLE}");
     both.register(WARDLE, json!({"caBundle": STANDARD.encode(both.server.pki.authority_pem())}))
@@ -351,7 +351,7 @@ async fn a_server_that_is_not_available_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn discovery_goes_by_priorities_and_waits_for_no_server() {
+async fn discovery_is_ordered_by_priority_and_never_blocks() {
     let both = Fixture::serving(&[]).await;
     both.other.0.hangs.store(true, Ordering::Relaxed);
     for version in ["v1alpha1", "v1", "v2beta1"] {
@@ -374,7 +374,7 @@ async fn discovery_goes_by_priorities_and_waits_for_no_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_are_served_here_unless_another_server_is_available() {
+async fn built_in_metrics_yield_to_an_available_server() {
     let (name, list) = ("v1beta1.metrics.k8s.io", "/apis/metrics.k8s.io/v1beta1");
     let both = Fixture::serving(&[name]).await;
     assert_eq!(both.read(list).await["resources"][1]["name"], "flunders");
@@ -390,7 +390,7 @@ async fn metrics_are_served_here_unless_another_server_is_available() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_other_servers_look_for_is_there_and_comes_back() {
+async fn aggregation_objects_are_created_and_restored() {
     let both = Fixture::start().await;
     for name in ["v1.", "v1.apps", "v2.autoscaling"] {
         assert_eq!(both.becomes(name, "Local").await["status"], "True");
@@ -405,7 +405,7 @@ async fn what_other_servers_look_for_is_there_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn autoscalers_ask_the_servers_of_metrics() {
+async fn autoscaler_queries_metrics_adapters() {
     let names = ["v1beta1.custom.metrics.k8s.io", "v1beta1.external.metrics.k8s.io"];
     let both = Fixture::serving(&names).await;
     let read = async |metric: &str, about| {
@@ -434,7 +434,7 @@ async fn autoscalers_ask_the_servers_of_metrics() {
     }
     for (metric, about, why) in [
         ("missing", MetricSubject::External, "404"),
-        ("nonsense", MetricSubject::External, "no quantity"),
+        ("nonsense", MetricSubject::External, "not a valid quantity"),
         ("huge", MetricSubject::External, "too large"),
         ("../other/m", MetricSubject::External, "may not contain"),
         ("m", of("", "Service", ".."), "may not be"),

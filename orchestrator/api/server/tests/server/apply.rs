@@ -1,4 +1,4 @@
-//! Server-side apply as kubectl and helm 4 ask for it.
+//! Tests of server-side apply as used by kubectl and Helm 4.
 
 use super::*;
 
@@ -50,7 +50,7 @@ async fn objects_are_applied_in_yaml_and_in_json() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_applies_has_to_say_who_they_are() {
+async fn apply_requires_a_field_manager() {
     let server = server().await;
     let (code, _, text) = server.call("PATCH", ONE, &[APPLY], "{}").await;
     let message = "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required for apply patch";
@@ -64,7 +64,7 @@ async fn who_applies_has_to_say_who_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_stand_in_every_answer() {
+async fn managed_fields_appear_in_every_response() {
     let server = server().await;
     let agent = ("user-agent", "kubectl/v1.37.1 (linux/amd64)");
     let body = json!({"metadata": {"name": "c"}, "data": {"a": "1"}}).to_string();

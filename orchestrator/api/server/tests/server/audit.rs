@@ -1,4 +1,4 @@
-//! What is written down of requests, and where.
+//! Tests of audit events and sinks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ const MACHINE: &str = "/apis/podium.dev/v1/machines/n1";
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const DECISION: &str = "authorization.k8s.io/decision";
 
-/// A server that is the machine n1, and writes down by these rules whatever is not about the log itself.
+/// A server on machine n1 that audits all requests except those for the audit log itself.
 struct AuditedServer {
     server: TestServer,
     _disk: tempfile::TempDir,
@@ -31,7 +31,7 @@ impl AuditedServer {
         Self { server, _disk: disk }
     }
 
-    /// All events, when there are so many at least.
+    /// Waits for at least `count` events and returns them all.
     async fn events(&self, count: usize) -> Vec<Value> {
         until(async || {
             let (code, _, text) = self.server.get(&format!("{MACHINE}/audit"), &[]).await;
@@ -59,12 +59,12 @@ async fn until<Found>(look: impl AsyncFn() -> Option<Found>) -> Found {
     tokio::time::timeout(DEADLINE, looking).await.expect("in time")
 }
 
-/// One event for each request.
+/// Returns a policy that emits one event per request.
 fn at_the_end(level: &str) -> Value {
     json!({"omitStages": ["RequestReceived", "ResponseStarted"], "rules": [{"level": level}]})
 }
 
-/// The one event that has this at a place.
+/// Returns the only event with `value` at the JSON pointer.
 fn one<'a>(events: &'a [Value], pointer: &str, value: impl Into<Value>) -> &'a Value {
     let value = value.into();
     let found: Vec<_> = events.iter().filter(|it| it.pointer(pointer) == Some(&value)).collect();
@@ -73,7 +73,7 @@ fn one<'a>(events: &'a [Value], pointer: &str, value: impl Into<Value>) -> &'a V
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_names_who_has_asked_for_what_and_what_came_of_it() {
+async fn audit_event_records_user_request_and_outcome() {
     let audited = AuditedServer::by(json!({"rules": [{"level": "Metadata"}]})).await;
     let server = &audited.server;
     let headers =
@@ -103,7 +103,7 @@ async fn an_event_names_who_has_asked_for_what_and_what_came_of_it() {
     assert_eq!(events[1], expected);
     assert_ne!(expected["auditID"], "mine");
 
-    // The request that ends it is the last one.
+    // The request that disables auditing is the last one audited.
     assert_eq!(server.call("DELETE", &format!("{LOGS}/cluster"), &[], "").await.0, 200);
     assert!(!server.get(CONFIG_MAPS, &[]).await.1.contains_key("audit-id"));
     assert_eq!(audited.events(4).await[3]["objectRef"]["resource"], "auditlogs");
@@ -111,7 +111,7 @@ async fn an_event_names_who_has_asked_for_what_and_what_came_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_refused_or_unknown_or_taken_for_another_is_written_down() {
+async fn denied_anonymous_and_impersonated_requests_are_audited() {
     let audited = AuditedServer::by(at_the_end("Request")).await;
     let server = &audited.server;
     let bob = || Some(server.pki.identity("bob", &[]));
@@ -148,7 +148,7 @@ async fn who_is_refused_or_unknown_or_taken_for_another_is_written_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn levels_say_which_objects_an_event_has() {
+async fn audit_level_selects_the_recorded_objects() {
     let mut policy = at_the_end("RequestResponse");
     let rules = policy["rules"].as_array_mut().expect("rules");
     rules.insert(0, json!({"level": "Request", "verbs": ["patch"]}));
@@ -186,7 +186,7 @@ async fn levels_say_which_objects_an_event_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_token_and_no_config_of_a_machine_is_in_the_audit_log() {
+async fn audit_log_omits_tokens_and_machine_configs() {
     const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
     const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
     let audited = AuditedServer::by(at_the_end("RequestResponse")).await;
@@ -216,14 +216,14 @@ async fn no_token_and_no_config_of_a_machine_is_in_the_audit_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_goes_on_is_written_down_when_it_begins_and_when_it_ends() {
+async fn long_running_requests_are_audited_at_start_and_end() {
     let policy =
         json!({"omitStages": ["RequestReceived"], "rules": [{"level": "RequestResponse"}]});
     let audited = AuditedServer::by(policy).await;
     let server = &audited.server;
     let watch = server.admin(request("GET", &format!("{CONFIG_MAPS}?watch=1"), &[], "")).await;
     let socket = websockets::open(server, "portforward?ports=80", "v4.channel.k8s.io").await;
-    // Behind whatever those two have made so far.
+    // This request's event follows all earlier events of the two streams.
     server.get("/version", &[]).await;
     let told = |events: &[Value]| -> Vec<String> {
         events
@@ -245,7 +245,7 @@ async fn what_goes_on_is_written_down_when_it_begins_and_when_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_pod_security_is_to_note_is_an_annotation() {
+async fn pod_security_audit_violation_becomes_an_annotation() {
     let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let server = &audited.server;
     let label = json!({"metadata": {"labels": {"pod-security.kubernetes.io/audit": "baseline"}}});
@@ -264,7 +264,7 @@ async fn what_pod_security_is_to_note_is_an_annotation() {
     audited.server.stop().await;
 }
 
-/// Has a webhook asked about all that is done to these resources.
+/// Registers a webhook for all operations on these resources.
 async fn admit_by(server: &TestServer, hook: &Webhook, resources: &[&str]) {
     let rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources});
     let entry = json!({
@@ -276,7 +276,7 @@ async fn admit_by(server: &TestServer, hook: &Webhook, resources: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_of_admission_annotates_what_it_refuses_and_has_no_say_about_the_log() {
+async fn webhook_annotates_denials_and_cannot_block_audit_config() {
     let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let hook = Webhook::start(|review| {
         let response = json!({"uid": review["request"]["uid"], "allowed": false, "auditAnnotations": {"why": "so"}});
@@ -295,7 +295,7 @@ async fn a_webhook_of_admission_annotates_what_it_refuses_and_has_no_say_about_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_hangs_up_on_a_write_is_written_down_all_the_same() {
+async fn write_is_audited_after_client_disconnect() {
     let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let (server, hook) = (&audited.server, Webhook::start(|_| WebhookReply::Held(json!({}))).await);
     admit_by(server, &hook, &["configmaps"]).await;
@@ -316,7 +316,7 @@ fn items(hook: &Webhook) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_that_was_down_gets_what_has_waited() {
+async fn audit_webhook_receives_backlog_after_an_outage() {
     let (server, has_failed) = (server().await, AtomicBool::new(false));
     let hook = Webhook::start(move |_| match has_failed.swap(true, Ordering::Relaxed) {
         false => WebhookReply::Raw(503, ""),
@@ -339,7 +339,7 @@ async fn a_webhook_that_was_down_gets_what_has_waited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sinks_that_take_nothing_hold_up_no_request_and_what_is_dropped_is_counted() {
+async fn stalled_sinks_block_no_requests_and_drops_are_counted() {
     const WRITES: usize = 30;
     let (server, disk) = (server().await, tempfile::NamedTempFile::new().expect("a file"));
     server.server.audit_into(disk.path().join("below-a-file"));

@@ -1,4 +1,4 @@
-//! What kubectl 1.37 and helm 3.17 send in their first hour, as it was recorded.
+//! Client compatibility tests with recorded requests of kubectl 1.37 and Helm 3.17.
 
 use super::*;
 
@@ -51,7 +51,7 @@ async fn an_object_is_the_same_in_protobuf_and_in_json() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn protobuf_that_is_none_is_refused() {
+async fn malformed_protobuf_is_rejected() {
     let server = server().await;
     let deployment = include_bytes!("clients/kubectl-create-deployment.pb");
     for (path, body, code, message) in [
@@ -68,7 +68,7 @@ async fn protobuf_that_is_none_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everybody_who_is_known_may_ask_what_they_may() {
+async fn authenticated_users_can_review_their_own_access() {
     let server = server().await;
     let get_pods = include_bytes!("clients/kubectl-can-i-get-pods.pb");
     assert_eq!(post(&server, ACCESS, get_pods).await["status"], json!({"allowed": true}));
@@ -101,7 +101,7 @@ async fn everybody_who_is_known_may_ask_what_they_may() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_served_is_not_found_whatever_is_asked() {
+async fn unserved_resources_return_404_for_every_verb() {
     let server = server().await;
     for method in ["GET", "POST", "PUT", "PATCH", "DELETE"] {
         for path in ["/api/v1/gadgets", "/apis/apps/v1/namespaces/default/gadgets/a"] {

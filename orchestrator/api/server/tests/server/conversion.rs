@@ -1,4 +1,4 @@
-//! Custom kinds whose versions differ, and the webhooks that say how.
+//! Tests of CRD conversion webhooks.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ const V2: &str = "/apis/example.org/v2/namespaces/default/gadgets";
 /// `v1` has `hostPort`, `v2` has `host` and `port`.
 struct Converter {
     asked: AtomicUsize,
-    /// What it does to each response.
+    /// Tampers with each response.
     lie: Mutex<fn(&mut Value)>,
 }
 
@@ -47,7 +47,7 @@ impl WebhookClient for Converter {
         review["response"] = json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
         self.lie.lock().expect("nobody panics")(&mut review["response"]);
         Box::pin(async move {
-            // As any answer from elsewhere, it is not there at once.
+            // Like a real remote call, do not complete immediately.
             tokio::task::yield_now().await;
             Ok(review.to_string().into())
         })
@@ -81,7 +81,7 @@ async fn make(server: &TestServer, name: &str, host_port: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_read_in_any_version_whichever_they_were_stored_in() {
+async fn objects_are_readable_in_every_version() {
     let (server, converter) = prepared().await;
     let asked = || converter.asked.swap(0, Ordering::Relaxed);
     let made = make(&server, "old", "a:1").await;
@@ -115,7 +115,7 @@ async fn objects_are_read_in_any_version_whichever_they_were_stored_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_selected_by_the_fields_of_the_version_that_is_asked_for() {
+async fn field_selectors_use_the_requested_version() {
     let (server, _) = prepared().await;
     make(&server, "a1", "a:1").await;
     make(&server, "b1", "b:1").await;
@@ -145,7 +145,7 @@ async fn objects_are_selected_by_the_fields_of_the_version_that_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_owns_a_field_does_in_all_versions() {
+async fn field_ownership_carries_across_versions() {
     let (server, _) = prepared().await;
     let apply = async |path, manager: &str, spec: Value, colour: &str| {
         let path = format!("{path}/g?fieldManager={manager}");
@@ -164,7 +164,7 @@ async fn who_owns_a_field_does_in_all_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_converter_that_lies_fails_the_request_and_nothing_is_stored() {
+async fn invalid_conversion_fails_the_request_without_a_write() {
     type ResponseFault = (fn(&mut Value), &'static str);
     let lies: [ResponseFault; 8] = [
         (|it| *it = json!(7), "response.uid"),
@@ -204,7 +204,7 @@ async fn a_converter_that_lies_fails_the_request_and_nothing_is_stored() {
     server.stop().await;
 }
 
-/// What a client does: in which version, to which object, and what that becomes; or it changes the version that is stored.
+/// A write (version, object, new value), or a change of the storage version.
 type Operation = (bool, u8, Option<(String, u16)>);
 
 fn deeds() -> impl Strategy<Value = Vec<Operation>> {
@@ -213,7 +213,7 @@ fn deeds() -> impl Strategy<Value = Vec<Operation>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_written_in_one_version_comes_back_from_all() {
+async fn writes_round_trip_through_all_versions() {
     let deeds = deeds().new_tree(&mut TestRunner::default()).expect("deeds").current();
     let (server, _) = prepared().await;
     let mut places = std::collections::BTreeMap::new();

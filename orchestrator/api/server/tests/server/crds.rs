@@ -1,4 +1,4 @@
-//! Kinds that are defined while the server runs are served like any other.
+//! Tests of CustomResourceDefinitions (CRDs) created at runtime.
 
 use super::*;
 
@@ -20,7 +20,7 @@ pub(super) fn version(name: &str, stored: bool, fields: &Value) -> Value {
     })
 }
 
-/// The definition of [`GADGETS`].
+/// The CRD of [`GADGETS`].
 pub(super) fn gadget() -> Value {
     json!({
         "metadata": {"name": "gadgets.example.org"},
@@ -31,14 +31,14 @@ pub(super) fn gadget() -> Value {
     })
 }
 
-/// What is there.
+/// Gets an object.
 pub(super) async fn read(server: &TestServer, path: &str) -> Value {
     let (code, _, text) = server.get(path, &[]).await;
     assert_eq!(code, 200, "{path}: {text}");
     parsed(&text)
 }
 
-/// What a merge patch makes of it.
+/// Applies a merge patch and returns the result.
 pub(super) async fn merge(server: &TestServer, path: &str, patch: Value) -> Value {
     let headers = [("content-type", "application/merge-patch+json")];
     let (code, _, text) = server.call("PATCH", path, &headers, &patch.to_string()).await;
@@ -50,7 +50,7 @@ pub(super) async fn watch(server: &TestServer, path: &str, query: &str) -> Lines
     Lines::of(server.admin(request("GET", &format!("{path}?watch=1&{query}"), &[], "")).await)
 }
 
-/// What has happened, and to whom.
+/// Returns the next watch event's type and object name.
 pub(super) async fn told(lines: &mut Lines) -> String {
     let event = lines.next().await.expect("an event");
     format!("{} {}", event["type"].as_str().expect("a type"), object::name(&event["object"]))
@@ -61,7 +61,7 @@ pub(super) fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kind_is_served_from_the_answer_to_its_definition_on() {
+async fn crd_is_served_immediately_after_creation() {
     let server = server().await;
     assert_eq!(server.get(GADGETS, &[]).await.0, 404);
     server.create(DEFINITIONS, &gadget()).await;
@@ -100,7 +100,7 @@ async fn a_kind_is_served_from_the_answer_to_its_definition_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn definitions_are_made_listed_changed_deleted_and_watched() {
+async fn crds_support_create_list_update_delete_and_watch() {
     let server = server().await;
     let mut lines = watch(&server, DEFINITIONS, "labelSelector=!batch").await;
     server.create(DEFINITIONS, &gadget()).await;
@@ -135,7 +135,7 @@ async fn definitions_are_made_listed_changed_deleted_and_watched() {
     let mut gadgets = watch(&server, GADGETS, "").await;
     assert_eq!(server.call("DELETE", GADGET, &[], "").await.0, 200);
     assert_eq!(server.call("POST", GADGETS, &[], r#"{"metadata": {"name": "late"}}"#).await.0, 405);
-    // What the leader does.
+    // Do the leader's CRD cleanup by hand.
     assert_eq!(server.call("DELETE", GADGETS, &[], "").await.0, 200);
     merge(&server, GADGET, json!({"metadata": {"finalizers": null}})).await;
     assert_eq!((server.get(GADGET, &[]).await.0, server.get(GADGETS, &[]).await.0), (404, 404));
@@ -149,7 +149,7 @@ async fn definitions_are_made_listed_changed_deleted_and_watched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn defaults_are_set_in_what_is_written_and_in_what_was_stored_before() {
+async fn crd_defaults_apply_on_write_and_on_read() {
     let server = server().await;
     server.create(DEFINITIONS, &gadget()).await;
     let define = async |fields: Value| {
@@ -172,7 +172,7 @@ async fn defaults_are_set_in_what_is_written_and_in_what_was_stored_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn discovery_has_all_kinds_in_both_forms_and_the_best_version_first() {
+async fn discovery_lists_crds_with_the_preferred_version_first() {
     let server = server().await;
     let mut definition = gadget();
     let mut versions =
@@ -222,7 +222,7 @@ async fn discovery_has_all_kinds_in_both_forms_and_the_best_version_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_are_checked_when_they_are_written_and_one_that_never_ends_fails_its_own_request() {
+async fn cel_rules_compile_on_write_and_timeouts_fail_one_request() {
     let server = server().await;
     let ruled = |rules: &[&str]| {
         let numbers = json!({"type": "array", "items": {"type": "integer"}});
@@ -254,7 +254,7 @@ async fn rules_are_checked_when_they_are_written_and_one_that_never_ends_fails_i
     let why = refusal("POST", GADGETS, of(json!({"size": 10}))).await;
     assert!(why.contains("failed rule: self.size < 10"), "{why}");
     let why = refusal("POST", GADGETS, of(json!({"size": 1, "many": vec![1; 1000]}))).await;
-    assert!(why.contains("not run to their end"), "{why}");
+    assert!(why.contains("validation rules was aborted"), "{why}");
     let mut made = server.create(GADGETS, &of(json!({"size": 5}))).await;
     made["spec"]["size"] = json!(4);
     let why = refusal("PUT", &format!("{GADGETS}/g"), made).await;
@@ -264,7 +264,7 @@ async fn rules_are_checked_when_they_are_written_and_one_that_never_ends_fails_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_was_read_by_a_schema_that_is_gone_takes_nothing_away() {
+async fn write_decoded_with_an_outdated_schema_loses_no_fields() {
     let server = server().await;
     server.create(DEFINITIONS, &gadget()).await;
     let key = podium_types::ObjectKey::new(

@@ -1,4 +1,4 @@
-//! The page's files, passes, and browsers that others have made ask. What the page shows is tried by the campaign `page`.
+//! Tests of dashboard assets, session tokens and CSRF protection. The end-to-end dashboard suite covers the UI.
 
 use std::io::Read as _;
 
@@ -28,7 +28,7 @@ async fn ask(
     (head.status.as_u16(), head.headers, body.collect().await.expect("a body").to_bytes())
 }
 
-/// The header with a pass of somebody.
+/// Returns an Authorization header with a user's session token.
 async fn pass(server: &TestServer, who: Identity, query: &str) -> String {
     let (code, _, body) = ask(server, Some(who), ("POST", &format!("{PASS}{query}")), &[]).await;
     let given = parsed(&String::from_utf8_lossy(&body));
@@ -46,7 +46,7 @@ async fn watch(server: &TestServer, header: &str) -> Lines {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn anybody_gets_the_page_with_all_that_it_names_and_only_once() {
+async fn dashboard_assets_are_public_complete_and_cacheable() {
     let server = server().await;
     let get = async |path: &str, headers: &[(&str, &str)]| {
         ask(&server, None, ("GET", path), headers).await
@@ -85,7 +85,7 @@ async fn anybody_gets_the_page_with_all_that_it_names_and_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_reads_what_the_page_shows_and_nothing_else() {
+async fn session_reads_only_dashboard_resources() {
     let server = server().await;
     let header = pass(&server, server.pki.self_signed(true), "").await;
     let shown = ("authorization", header.as_str());
@@ -119,7 +119,7 @@ async fn a_pass_reads_what_the_page_shows_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_is_given_for_ones_own_certificate_alone() {
+async fn session_requires_the_users_own_certificate() {
     let server = server().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     server.create(accounts, &json!({"metadata": {"name": "robot"}})).await;
@@ -139,7 +139,7 @@ async fn a_pass_is_given_for_ones_own_certificate_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_and_its_watches_end_with_its_person() {
+async fn session_and_its_watches_end_when_the_person_is_deleted() {
     let server = server().await;
     let anna = json!({"metadata": {"name": "anna"}});
     let person = server.create("/apis/podium.dev/v1/people", &anna).await;
@@ -165,7 +165,7 @@ async fn a_pass_and_its_watches_end_with_its_person() {
     server.stop().await;
 }
 
-/// Stands at the seconds that it is told.
+/// A manually set clock.
 struct ManualClock(podium_types::Now, std::sync::atomic::AtomicU64);
 
 impl podium_api::host_traits::Clock for ManualClock {
@@ -176,7 +176,7 @@ impl podium_api::host_traits::Clock for ManualClock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_and_its_watches_end_with_its_time() {
+async fn session_and_its_watches_end_on_expiry() {
     use podium_api::host_traits::{Clock as _, SystemClock, SystemIds};
     let clock = Arc::new(ManualClock(SystemClock::default().now(), 0.into()));
     let change = |old: podium_api::Pipeline| {
@@ -192,7 +192,7 @@ async fn a_pass_and_its_watches_end_with_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_other_site_rides_on_a_browsers_certificate() {
+async fn cross_site_requests_cannot_use_a_client_certificate() {
     let server = server().await;
     let (site, evil) = ("sec-fetch-site", ("origin", "https://evil.example"));
     for (headers, expected) in [

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A pod `p` ran on n1, then on n3, and last on n2. The node `dead` says nothing.
+/// A pod `p` ran on n1, then on n3, and last on n2. The node `dead` never responds.
 struct RetainedLogs;
 
 impl PodStreams for RetainedLogs {
@@ -24,7 +24,7 @@ impl PodStreams for RetainedLogs {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_of_a_deleted_pod_comes_from_its_last_node_for_who_may_read_logs() {
+async fn deleted_pod_log_comes_from_its_last_node_if_authorized() {
     let server = TestServer::start(Arc::new(RetainedLogs)).await;
     let path = |pod| format!("/api/v1/namespaces/default/pods/{pod}/log?deleted=true");
     for (node, of_others) in [("n1", 404), ("n2", 404), ("n3", 404), ("dead", 503)] {

@@ -1,4 +1,4 @@
-//! Troubles are served as objects are, to those who may know of them.
+//! Tests of serving and authorizing Troubles (diagnoses).
 
 use http_body_util::BodyExt as _;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const GROUP: &str = "/apis/podium.dev/v1";
 
-/// A node that has never said that it is ready, and in each of two namespaces a pod on a node that is not there.
+/// Creates a node that was never Ready and, in each of two namespaces, a pod on a missing node.
 async fn unwell() -> TestServer {
     let server = server().await;
     server.create("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await;
@@ -24,7 +24,7 @@ fn names(list: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn troubles_are_listed_selected_and_shown_in_rows_and_never_written() {
+async fn troubles_are_read_only_with_selectors_and_tables() {
     let server = unwell().await;
     let (_, _, all) = server.get(&format!("{GROUP}/troubles"), &[]).await;
     assert_eq!(names(&all), ["kube-system/node.n1", "default/pod.web", "kube-public/pod.web"]);
@@ -49,7 +49,7 @@ async fn troubles_are_listed_selected_and_shown_in_rows_and_never_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_viewer_is_told_the_troubles_of_his_namespaces_and_no_others() {
+async fn viewer_sees_only_troubles_of_its_namespaces() {
     let server = unwell().await;
     let binding = json!({
         "metadata": {"name": "bob"}, "roleRef": {"kind": "ClusterRole", "name": "view"},

@@ -1,4 +1,4 @@
-//! Forms of answers beside plain JSON.
+//! Tests of response formats other than plain JSON.
 
 use std::io::Read as _;
 
@@ -10,7 +10,7 @@ const METADATA: (&str, &str) =
     ("accept", "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json");
 const GZIP: (&str, &str) = ("accept-encoding", "gzip");
 
-/// The answer to a GET: its headers, and its body as it came.
+/// Sends a GET and returns the headers and raw body.
 async fn raw(
     server: &TestServer,
     path: &str,
@@ -29,7 +29,7 @@ fn unpacked(packed: &[u8]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_answers_are_packed_for_those_who_take_them_so() {
+async fn large_responses_are_gzipped_if_accepted() {
     let server = server().await;
     let half = "some text ".repeat(7 * 1024);
     for name in ["a", "b"] {
@@ -45,7 +45,7 @@ async fn large_answers_are_packed_for_those_who_take_them_so() {
     );
     assert!(packed.len() < plain.len() / 10, "{} of {}", packed.len(), plain.len());
     assert_eq!(parsed(&unpacked(&packed)), parsed(std::str::from_utf8(&plain).expect("text")));
-    // One alone is small, and a document is large.
+    // A single object is small, and an OpenAPI document is large.
     for (path, is_packed) in [
         (&*format!("{CONFIG_MAPS}/a"), false),
         ("/openapi/v3/api/v1", true),
@@ -55,7 +55,7 @@ async fn large_answers_are_packed_for_those_who_take_them_so() {
         let (headers, _) = raw(&server, path, &[GZIP]).await;
         assert_eq!(headers.contains_key("content-encoding"), is_packed, "{path}");
     }
-    // An event is not kept back until there is enough to pack.
+    // Watch events are not delayed for compression.
     let watch = request("GET", &format!("{CONFIG_MAPS}?watch=1"), &[GZIP], "");
     let mut lines = Lines::of(server.admin(watch).await);
     assert_eq!(lines.next().await.expect("an event")["object"]["metadata"]["name"], "a");
@@ -64,7 +64,7 @@ async fn large_answers_are_packed_for_those_who_take_them_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_to_questions_are_no_tables() {
+async fn review_responses_have_no_table_form() {
     let server = server().await;
     let reviews = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
     let review = r#"{"spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}}"#;
@@ -77,7 +77,7 @@ async fn answers_to_questions_are_no_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_takes_yaml_is_refused_in_yaml() {
+async fn errors_are_yaml_if_the_client_accepts_yaml() {
     let server = server().await;
     let yaml = [("accept", "application/yaml")];
     let (code, headers, text) = server.get(&format!("{CONFIG_MAPS}/nope"), &yaml).await;
@@ -91,7 +91,7 @@ async fn who_takes_yaml_is_refused_in_yaml() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_shows_metadata_alone_or_rows_with_objects() {
+async fn watch_supports_metadata_only_and_table_output() {
     let server = server().await;
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"b": "c"}})).await;
     let first = async |query: &str, header| {
@@ -107,7 +107,7 @@ async fn a_watch_shows_metadata_alone_or_rows_with_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_watch_by_a_socket() {
+async fn watch_works_over_a_websocket() {
     let server = server().await;
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
     let url = format!("wss://localhost{CONFIG_MAPS}?watch=true");
@@ -130,12 +130,12 @@ async fn browsers_watch_by_a_socket() {
             server.create(CONFIG_MAPS, &json!({"metadata": {"name": "b"}})).await;
         }
     }
-    // It ends with the server.
+    // The watch closes when the server stops.
     tokio::join!(server.stop(), async { assert!(next().await.is_close()) });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_clients_have_one_document_in_two_forms() {
+async fn openapi_v2_is_served_as_json_and_protobuf() {
     let server = server().await;
     let (headers, text) = raw(&server, "/openapi/v2", &[]).await;
     let document = parsed(std::str::from_utf8(&text).expect("text"));
@@ -155,7 +155,7 @@ async fn older_clients_have_one_document_in_two_forms() {
         headers["content-type"],
         "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
     );
-    // `swagger`, and somewhere a definition by its name.
+    // Check the `swagger` field and one definition name.
     assert!(message.starts_with(b"\x0a\x032.0"));
     let name = b"io.k8s.api.apps.v1.Deployment";
     assert!(message.windows(name.len()).any(|part| part == name));

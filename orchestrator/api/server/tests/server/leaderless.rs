@@ -1,4 +1,4 @@
-//! Nobody leads: what is known is served and marked, nothing is written, and administrators can have a voter go on.
+//! Tests without a leader: reads are stale and marked, writes fail, and administrators can start recovery.
 
 use std::future::pending;
 
@@ -18,7 +18,7 @@ struct Voter {
 }
 
 impl Voter {
-    /// Does it if there is a leader, and else waits for one.
+    /// Runs `work` once there is a leader.
     async fn led<T>(&self, work: BoxFuture<'_, T>) -> T {
         let mut alone = self.alone.clone();
         if alone.wait_for(|alone| !alone).await.is_err() {
@@ -93,7 +93,7 @@ async fn led_by(alone: &watch::Sender<bool>) -> TestServer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_known_state_is_served_with_a_warning_and_nothing_is_written() {
+async fn leaderless_server_serves_stale_reads_and_rejects_writes() {
     let alone = watch::Sender::new(false);
     let server = led_by(&alone).await;
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
@@ -116,7 +116,7 @@ async fn the_last_known_state_is_served_with_a_warning_and_nothing_is_written() 
         (&first["reason"], &first["since"]),
         (&json!("NoQuorum"), &json!("2026-11-21T10:34:26Z"))
     );
-    // Who takes whatever there is gets that.
+    // A read with resourceVersion=0 accepts stale state and gets no warning.
     let (code, headers, _) = server.get(&format!("{one}?resourceVersion=0"), &[]).await;
     assert_eq!((code, headers.get("warning")), (200, None));
     let (code, headers, text) = server.call("POST", CONFIG_MAPS, &[], &map.to_string()).await;
@@ -133,7 +133,7 @@ async fn the_last_known_state_is_served_with_a_warning_and_nothing_is_written() 
     server.stop().await;
 }
 
-/// Tells what it is told.
+/// A recovery handler that echoes its input.
 struct Echo;
 
 impl Recovery for Echo {
@@ -155,7 +155,7 @@ impl Recovery for Echo {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_administrators_have_a_voter_go_on_and_need_no_leader_for_it() {
+async fn recovery_is_admin_only_and_needs_no_leader() {
     let alone = watch::Sender::new(true);
     let server = led_by(&alone).await;
     let path = Echo.path();

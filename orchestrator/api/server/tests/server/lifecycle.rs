@@ -1,11 +1,11 @@
-//! Whatever discovery names can be made, found, watched, changed in all its parts, and removed.
+//! Lifecycle tests of every discovered resource: create, get, watch, update (including subresources) and delete.
 
 use super::*;
 
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const CHOSEN: &str = "labelSelector=life%3Dtold";
 
-/// The least that the API takes of a kind, beside its metadata; a new kind brings its own.
+/// Returns a minimal valid object without metadata. Every new kind needs an entry.
 pub(super) fn example(resource: &str) -> Value {
     let pod = json!({"containers": [{"name": "c", "image": "i"}]});
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod});
@@ -63,7 +63,7 @@ pub(super) fn example(resource: &str) -> Value {
     }
 }
 
-/// The same of further kinds.
+/// Minimal objects of the remaining kinds.
 fn further_example(resource: &str) -> Value {
     match resource {
         "flowschemas" => json!({"spec": {"priorityLevelConfiguration": {"name": "system"}}}),
@@ -143,7 +143,7 @@ fn further_example(resource: &str) -> Value {
     }
 }
 
-/// A request of the node `signed` for a pod of it, which are made for that.
+/// Creates the node `signed` and a pod on it, and returns a request for that pod.
 async fn pod_certificate_request(server: &TestServer) -> Value {
     let uid = async |collection: &str, mut object: Value| {
         object["metadata"] = json!({"name": "signed"});
@@ -169,7 +169,7 @@ async fn pod_certificate_request(server: &TestServer) -> Value {
     }})
 }
 
-/// Who makes objects, where an administrator may not.
+/// Returns impersonation headers for kinds that administrators cannot create.
 fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
     match resource {
         "podcertificaterequests" => {
@@ -179,7 +179,7 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-/// What objects may be called.
+/// Returns valid object names for a resource.
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
         "apiservices" => vec!["v1.example.com"],
@@ -193,7 +193,7 @@ fn names(resource: &str) -> Vec<&'static str> {
     }
 }
 
-/// One row of discovery, and where it leads.
+/// A discovered resource and its path.
 struct Kind<'a> {
     server: &'a TestServer,
     row: &'a Value,
@@ -225,7 +225,7 @@ impl Kind<'_> {
         list["items"].as_array().expect("items").clone()
     }
 
-    /// The whole life of some objects.
+    /// Runs objects through their full lifecycle.
     async fn live(&self, example: Value, names: &[&str], parts: &[&str]) {
         let since = self.call("GET", "", &[], &Value::Null).await;
         let since = since["metadata"]["resourceVersion"].as_str().expect("a version").to_owned();
@@ -234,7 +234,7 @@ impl Kind<'_> {
             object["metadata"] = json!({"name": name, "labels": {"life": "told"}});
             let made = self.call("POST", "", maker(self.name), &object).await;
             assert_eq!(made["kind"], self.row["kind"]);
-            // A quota is counted meanwhile, so it is another version of the same object.
+            // Compare UIDs only, because counting a quota changes its resourceVersion.
             let found = self.call("GET", &format!("/{name}"), &[], &Value::Null).await;
             assert_eq!(object::uid(&found), object::uid(&made));
         }
@@ -277,8 +277,7 @@ impl Kind<'_> {
         assert_eq!(updated["metadata"]["annotations"]["status"], "updated");
     }
 
-    /// One goes by itself, and the others together where that can be asked. Who is kept by a finalizer loses it as its controller
-    /// would take it away.
+    /// Deletes one object by name and the rest as a collection, where supported. Removes finalizers in place of their controllers.
     async fn end(&self, names: &[&str]) {
         self.call("DELETE", &format!("/{}", names[0]), &[], &Value::Null).await;
         if self.has("deletecollection") {
@@ -303,7 +302,7 @@ impl Kind<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_kind_goes_through_its_life() {
+async fn every_kind_supports_its_full_lifecycle() {
     let server = server().await;
     let (_, _, groups) = server.get("/apis", &[]).await;
     let groups = parsed(&groups)["groups"].as_array().expect("groups").clone();

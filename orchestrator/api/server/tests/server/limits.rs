@@ -1,4 +1,4 @@
-//! What clients cannot do to the server, whoever they are, and to each other.
+//! Tests of the client limits that protect the server and other clients.
 
 use std::time::Duration;
 
@@ -12,27 +12,27 @@ use tokio::time::timeout;
 use super::client::THREAD;
 use super::*;
 
-/// For what is to end; nothing that has to go well depends on it.
+/// Timeout for cases that are meant to expire. No success path depends on it.
 const SHORT: Duration = Duration::from_millis(500);
-/// What a request takes without its body.
+/// Memory charged per request, excluding the body.
 const REQUEST_BYTES: usize = 64 * 1024;
 
 async fn within(limits: Limits) -> TestServer {
     TestServer::start_within(limits, Arc::new(NoPodStreams)).await
 }
 
-/// Reads until the server has closed the connection; what it said before.
+/// Reads until the server closes the connection and returns the data.
 async fn rest(mut stream: impl AsyncRead + Unpin) -> String {
     let mut said = Vec::new();
-    // An error is an end, too.
+    // A read error also counts as a close.
     let _ = timeout(DEADLINE, stream.read_to_end(&mut said)).await.expect("closed in time");
     String::from_utf8_lossy(&said).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn half_sent_bodies_of_strangers_take_no_memory_and_hold_up_nobody() {
+async fn partial_anonymous_bodies_use_no_memory_and_block_nobody() {
     let mut limits = Limits { refused_body: SHORT, ..Limits::default() };
-    // There is more to be had than there should be taken.
+    // Raise the budget above the expected usage.
     limits.strangers.memory_bytes = limits.administrators.memory_bytes;
     let server = within(limits).await;
     let mut head = format!("POST {CONFIG_MAPS} HTTP/1.1\r\nhost: localhost\r\n").into_bytes();
@@ -43,7 +43,7 @@ async fn half_sent_bodies_of_strangers_take_no_memory_and_hold_up_nobody() {
             let (server, head) = (&server, &head);
             async move {
                 let stream = server.reach([127, 0, 4, number / 10 + 1]).await;
-                // Some have to make room before they have said anything.
+                // Some connections are evicted before they send anything.
                 let mut stream = server.secure(None, stream).await.ok()?;
                 let _ = stream.write_all(head).await;
                 Some(rest(stream).await)
@@ -66,18 +66,18 @@ async fn half_sent_bodies_of_strangers_take_no_memory_and_hold_up_nobody() {
     };
     let refused = |answer: &&String| answer.starts_with("HTTP/1.1 401");
     assert!(answers.iter().flatten().filter(refused).count() > 0, "who writes on reads why");
-    // A request of a stranger takes its own memory, and none for what it sends.
+    // An unauthenticated request is charged its base cost and nothing for its body.
     assert!(most_bytes <= limits.strangers.connections.all * REQUEST_BYTES, "{most_bytes}");
     assert!(served > 0);
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_connection_with_many_half_sent_bodies_is_answered_no() {
+async fn many_partial_bodies_on_one_connection_are_rejected() {
     let server = within(Limits { refused_body: SHORT, ..Limits::default() }).await;
     let stream = TokioIo::new(server.connect(None).await.expect("connected"));
     let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-    // One until the server has said how many; more than it takes would be refused unheard.
+    // Use one stream until the server advertises its limit, or the excess would be refused unread.
     let handshake = client.initial_max_send_streams(1).handshake(stream);
     let (sender, connection) = handshake.await.expect("HTTP/2");
     tokio::spawn(connection);
@@ -93,7 +93,7 @@ async fn one_connection_with_many_half_sent_bodies_is_answered_no() {
     let answers = timeout(DEADLINE, futures::future::join_all(posts)).await.expect("in time");
     let codes = answers.into_iter().map(|answer| answer.expect("an answer").status().as_u16());
     let codes: Vec<u16> = codes.collect();
-    // So many at a time are heard out; the others are told to come back.
+    // Requests within the stream limit get 401, and the rest 429.
     assert!(codes.iter().all(|code| [401, 429].contains(code)), "{codes:?}");
     assert!(codes.iter().filter(|code| **code == 401).count() >= 8, "{codes:?}");
     assert_eq!(server.get("/api/v1/namespaces", &[]).await.0, 200);
@@ -101,7 +101,7 @@ async fn one_connection_with_many_half_sent_bodies_is_answered_no() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_says_nothing_or_never_ends_a_head_is_cut_off() {
+async fn idle_and_slow_header_connections_are_closed() {
     let server = within(Limits { handshake: SHORT, ..Limits::default() }).await;
     assert_eq!(rest(server.reach([127, 0, 0, 1]).await).await, "", "not even TLS");
     server.stop().await;
@@ -127,7 +127,7 @@ async fn who_says_nothing_or_never_ends_a_head_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_get_in_while_strangers_hold_all_places() {
+async fn members_connect_while_anonymous_slots_are_full() {
     let long = Duration::from_secs(3600);
     let limits = Limits::default();
     let strangers = ClientLimits { idle: long, ..limits.strangers };
@@ -145,7 +145,7 @@ async fn members_get_in_while_strangers_hold_all_places() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_do_not_wait_behind_strangers_on_one_thread() {
+async fn members_do_not_share_a_thread_with_anonymous_clients() {
     let server = within(Limits::default()).await;
     let mut threads = Vec::new();
     for identity in [None, Some(server.pki.self_signed(true))] {
@@ -159,16 +159,16 @@ async fn members_do_not_wait_behind_strangers_on_one_thread() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_too_much_under_way_is_told_when_to_come_back() {
+async fn client_over_its_memory_limit_gets_retry_after() {
     let mut limits = Limits::default();
-    // So watches keep what they have.
+    // Without an idle pool, watches keep their full reservation.
     limits.watches_bytes.all = 0;
     let mut administrators = limits.administrators;
     administrators.memory_bytes.each = 2 * REQUEST_BYTES;
     let server = within(Limits { administrators, refused_body: SHORT, ..limits }).await;
     let watch = || request("GET", "/api/v1/namespaces?watch=true", &[], "");
     let first = server.admin(watch()).await;
-    // Its body would take more than there is left.
+    // This body exceeds the remaining budget.
     let object = json!({"metadata": {"name": "c"}, "data": {"a": "x".repeat(20_000)}});
     let (code, _, _) = server.call("POST", CONFIG_MAPS, &[], &object.to_string()).await;
     assert_eq!(code, 429);
@@ -189,7 +189,7 @@ async fn who_has_too_much_under_way_is_told_when_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_small_body_that_would_be_a_huge_object_is_not_read() {
+async fn small_body_with_huge_decoded_size_is_rejected() {
     let server = server().await;
     let body = json!({"kind": vec![json!({"": 0}); 30_000], "metadata": {"name": "many"}});
     assert_eq!(server.call("POST", CONFIG_MAPS, &[], &body.to_string()).await.0, 400);

@@ -1,4 +1,4 @@
-//! A machine's log, its report, and a new image for it.
+//! Tests of Machine subresources: log, report and image upload.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -19,16 +19,16 @@ use crate::client::{DEADLINE, TestServer};
 use crate::{parsed, request, server};
 
 const MACHINES: &str = "/apis/podium.dev/v1/machines";
-/// More than the connection takes in before somebody reads.
+/// Larger than the connection's buffers.
 const IMAGE_BYTES: usize = 8 << 20;
 
-/// One machine that takes images with the right digest, unless they begin with an X.
+/// A fake machine that accepts images with the right digest, unless they start with X.
 #[derive(Default)]
 pub(super) struct Machines {
     taken_bytes: Mutex<usize>,
-    /// The uids of the pods that n1 says it has.
+    /// The pod UIDs that n1 reports.
     pods: Mutex<Vec<Value>>,
-    /// Where it has its audit log.
+    /// The audit log directory.
     audit: std::path::PathBuf,
 }
 
@@ -147,7 +147,7 @@ async fn with_machine() -> (TestServer, Arc<Machines>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machine_is_asked_for_whoever_may_ask() {
+async fn machine_reads_require_authorization() {
     let (server, _) = with_machine().await;
     let log = format!("{MACHINES}/n1/log?boot=-1&tailLines=7");
     let (code, headers, text) = server.get(&log, &[]).await;
@@ -174,7 +174,7 @@ async fn machine_is_asked_for_whoever_may_ask() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machine_takes_orders_from_who_may_give_them() {
+async fn machine_commands_require_authorization() {
     let (server, _) = with_machine().await;
     for (method, path, code, said) in [
         ("GET", "n1/config", 200, "show"),
@@ -209,7 +209,7 @@ async fn machine_takes_orders_from_who_may_give_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn image_is_passed_on_and_a_refusal_is_heard_by_who_still_sends() {
+async fn image_is_streamed_and_rejection_reaches_a_sending_client() {
     let (server, machines) = with_machine().await;
     let send = async |digest: &str, first: u8| {
         let mut image = vec![0; IMAGE_BYTES];
@@ -227,7 +227,7 @@ async fn image_is_passed_on_and_a_refusal_is_heard_by_who_still_sends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn archive_is_passed_on_for_who_may_load_images() {
+async fn image_archive_is_streamed_for_authorized_users() {
     let (server, _) = with_machine().await;
     let path = |rest: &str| format!("{MACHINES}/{rest}");
     let named = path("n1/containerimages?name=app:1");
@@ -244,7 +244,7 @@ async fn archive_is_passed_on_for_who_may_load_images() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn image_is_asked_for_only_if_it_is_wanted() {
+async fn image_body_is_requested_only_if_needed() {
     let (server, _) = with_machine().await;
     for (digest, expected) in [("right", "HTTP/1.1 100 "), ("wrong", "HTTP/1.1 422 ")] {
         let mut stream = server.connect(Some(server.pki.self_signed(true))).await.expect("TLS");
@@ -262,7 +262,7 @@ async fn image_is_asked_for_only_if_it_is_wanted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_are_of_the_machines_that_answer_and_of_their_own_pods() {
+async fn metrics_cover_responsive_machines_and_their_own_pods() {
     let (server, machines) = with_machine().await;
     for (pod, node) in [("p", "n1"), ("q", "n2")] {
         server.create("/api/v1/nodes", &json!({"metadata": {"name": node}})).await;

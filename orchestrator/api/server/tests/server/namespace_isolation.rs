@@ -1,4 +1,5 @@
-//! Who may look into one namespace sees nothing of another, by whatever discovery names: kinds that come later are tried as well.
+//! Namespace isolation tests: a viewer of one namespace sees nothing of another. They are driven by discovery, so new kinds are covered
+//! automatically.
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -9,7 +10,7 @@ use podium_types::{GroupResource, ObjectKey, canonical};
 use super::crds::{DEFINITIONS, gadget};
 use super::*;
 
-/// What nobody may see who may not see the object.
+/// Canary value that unauthorized users must never see.
 const SECRET: &str = "the-secret-of-theirs";
 const WEBSOCKET: &[(&str, &str)] = &[
     ("connection", "upgrade"),
@@ -19,13 +20,13 @@ const WEBSOCKET: &[(&str, &str)] = &[
     ("sec-websocket-protocol", "v5.channel.k8s.io"),
 ];
 const SPDY: &[(&str, &str)] = &[("connection", "upgrade"), ("upgrade", "SPDY/3.1")];
-/// What everybody may ask about themselves.
+/// Self-reviews, which every user may create.
 const ABOUT_ONESELF: [&str; 3] =
     ["selfsubjectaccessreviews", "selfsubjectreviews", "selfsubjectrulesreviews"];
-/// Parts of objects that a viewer of their namespace reads.
+/// Subresources that a namespace's viewer may read.
 const HARMLESS_PARTS: [&str; 3] = ["log", "scale", "status"];
 
-/// Somebody who asks a lot, on one connection for as long as it holds.
+/// A client that reuses one connection while it stays open.
 struct Caller<'a> {
     server: &'a TestServer,
     name: Option<&'static str>,
@@ -73,7 +74,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// What discovery says of a resource, or of a part of one.
+/// A discovered resource or subresource.
 struct DiscoveredResource {
     /// `/apis/apps/v1`
     base: String,
@@ -86,7 +87,7 @@ struct DiscoveredResource {
 }
 
 impl DiscoveredResource {
-    /// Where the objects are, in one namespace or (empty) in all.
+    /// Returns the collection path. An empty namespace means all namespaces.
     fn collection(&self, namespace: &str) -> String {
         let Self { base, resource, .. } = self;
         match namespace {
@@ -102,7 +103,7 @@ impl DiscoveredResource {
         if self.part.is_empty() { path } else { format!("{path}/{}", self.part) }
     }
 
-    /// How a verb is asked for.
+    /// Returns the methods and paths that exercise a verb.
     fn requests(&self, verb: &str, namespace: &str) -> Vec<(&'static str, String)> {
         let (all, one) = (self.collection(namespace), self.object(namespace));
         // Without its namespace an object has no path.
@@ -138,7 +139,7 @@ impl DiscoveredResource {
     }
 }
 
-/// Everything that discovery names, as the caller sees it.
+/// Returns all resources that the caller can discover.
 async fn discover(caller: &mut Caller<'_>) -> Vec<DiscoveredResource> {
     let (code, groups) = caller.ask("GET", "/apis", &[]).await;
     assert_eq!(code, 200, "{groups}");
@@ -169,7 +170,7 @@ async fn discover(caller: &mut Caller<'_>) -> Vec<DiscoveredResource> {
     found
 }
 
-/// Puts an object of every kind into the namespace, and one of each that is in none, all with a secret.
+/// Creates one object of every namespaced and cluster-scoped kind, each containing `secret`.
 async fn plant(server: &TestServer, namespace: &str, secret: &str) {
     let resources = server.pipeline.resources();
     let stored =
@@ -215,7 +216,7 @@ async fn prepared() -> TestServer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_viewer_of_one_namespace_sees_nothing_else_by_anything_that_discovery_names() {
+async fn viewer_sees_nothing_outside_its_namespace() {
     let server = prepared().await;
     let mut vera = Caller::new(&server, Some("vera"));
     let all = discover(&mut vera).await;
@@ -235,7 +236,7 @@ async fn a_viewer_of_one_namespace_sees_nothing_else_by_anything_that_discovery_
                     if found.part.is_empty() { &[&[]] } else { &[&[], WEBSOCKET, SPDY] };
                 for headers in streams {
                     let (code, text) = vera.ask(method, &path, headers).await;
-                    // Some ways there are not, and that is no secret.
+                    // A 405 for an unsupported method leaks nothing.
                     assert!(
                         [403, 405].contains(&code),
                         "{method} {path} for {verb}: {code} {text}"
@@ -251,7 +252,7 @@ async fn a_viewer_of_one_namespace_sees_nothing_else_by_anything_that_discovery_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_viewer_reads_a_namespace_but_for_what_gives_more_rights() {
+async fn viewer_reads_its_namespace_except_escalating_resources() {
     let server = prepared().await;
     let mut vera = Caller::new(&server, Some("vera"));
     let mut read = Vec::new();
@@ -259,7 +260,7 @@ async fn a_viewer_reads_a_namespace_but_for_what_gives_more_rights() {
         let mut lists = false;
         for verb in &found.verbs {
             if lists && verb == "watch" {
-                // It goes on for a second, and shows the same.
+                // A watch takes a second and returns the same data.
                 continue;
             }
             for (method, path) in found.requests(verb, "mine") {
@@ -290,10 +291,10 @@ async fn a_viewer_reads_a_namespace_but_for_what_gives_more_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_way_of_writing_a_path_leads_out_of_a_namespace() {
+async fn path_tricks_cannot_escape_a_namespace() {
     let server = prepared().await;
     let mut vera = Caller::new(&server, Some("vera"));
-    // The secret is there to be found.
+    // Control: an administrator can see the canary.
     let mut admin = Caller::new(&server, None);
     let (code, text) = admin.ask("GET", "/api/v1/namespaces/theirs/pods/canary", &[]).await;
     assert!(code == 200 && text.contains(SECRET), "{text}");

@@ -1,4 +1,4 @@
-//! Clients with a token of an identity provider.
+//! Tests of OIDC authentication.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,10 +24,10 @@ const IDENTITY: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 const ISSUER: &str = "https://id.example.com";
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
-/// More than is between two questions to a provider.
+/// Longer than the minimum JWKS refresh interval.
 const INTERVAL_SECONDS: u64 = 60;
 
-/// Stands still until somebody moves it.
+/// A manually advanced clock.
 struct ManualClock(Now, AtomicU64);
 
 impl Clock for ManualClock {
@@ -55,7 +55,7 @@ impl Key {
         json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": x, "y": y})
     }
 
-    /// Anna's token for a day, with these claims in the place of hers.
+    /// Returns a one-day token for anna, with these claims overridden.
     fn token(&self, others: Value) -> String {
         let expires = jiff::Timestamp::now().as_second() + 24 * 3600;
         let mut claims = json!({"iss": ISSUER, "aud": "podium", "exp": expires, "sub": "anna", "groups": ["team"]});
@@ -73,7 +73,7 @@ struct Fixture {
     clock: Arc<ManualClock>,
     discovery: Webhook,
     keys: Webhook,
-    /// What `keys` tells; null while it is down.
+    /// The published JWKS. Null while the provider is down.
     published: Arc<Mutex<Value>>,
     connection: SendRequest<Full<Bytes>>,
 }
@@ -151,7 +151,7 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_who_its_provider_says_and_may_what_is_bound_to_that() {
+async fn oidc_token_authenticates_and_rbac_applies() {
     let key = Key::new("a");
     let mut world = Fixture::with(&key).await;
     let token = key.token(json!({"groups": ["team", "system:masters"]}));
@@ -174,7 +174,7 @@ async fn a_client_is_who_its_provider_says_and_may_what_is_bound_to_that() {
         (json!({"iss": "https://example.org"}), "invalid bearer token"),
         (json!({"aud": "another"}), "audiences"),
         (json!({"exp": 1}), "expired"),
-        (json!({"sub": "system:node:n1"}), "the cluster's own"),
+        (json!({"sub": "system:node:n1"}), "reserved for cluster identities"),
     ] {
         let token = key.token(claims);
         assert!(!world.counts(&token).await, "{why}");
@@ -186,7 +186,7 @@ async fn a_client_is_who_its_provider_says_and_may_what_is_bound_to_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_of_a_provider_ends_on_a_connection_that_goes_on() {
+async fn oidc_token_is_revalidated_on_an_open_connection() {
     let key = Key::new("a");
     let mut world = Fixture::with(&key).await;
     let [anna, bob] = ["anna", "bob"].map(|name| key.token(json!({"sub": name})));
@@ -210,7 +210,7 @@ async fn a_token_of_a_provider_ends_on_a_connection_that_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_do_not_flood_a_provider_and_its_keys_go_on_while_it_is_down() {
+async fn key_refresh_is_rate_limited_and_cache_survives_outages() {
     let (old, new) = (Key::new("old"), Key::new("new"));
     let mut world = Fixture::with(&old).await;
     let (of_old, of_new) = (old.token(json!({})), new.token(json!({})));
@@ -233,7 +233,7 @@ async fn strangers_do_not_flood_a_provider_and_its_keys_go_on_while_it_is_down()
     assert!(world.counts(&of_new).await && world.counts(&of_old).await);
     assert_eq!(world.keys.calls(), 3);
 
-    // Nobody shows an unknown key, and the old one ends all the same.
+    // A withdrawn key expires even if no unknown key triggers a refresh.
     world.publish(json!([new.public()]));
     world.advance(3600);
     let withdrawn = async { while world.counts(&of_old).await {} };
@@ -244,19 +244,19 @@ async fn strangers_do_not_flood_a_provider_and_its_keys_go_on_while_it_is_down()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_count_only_from_who_proves_to_be_the_issuer() {
+async fn keys_are_accepted_only_from_a_verified_issuer() {
     let key = Key::new("a");
     let world = Fixture::with(&key).await;
     world.change(json!({"issuer": {"url": "https://example.org"}})).await;
     let review = world.review(&key.token(json!({"iss": "https://example.org"})), &[]).await;
-    assert!(review["error"].to_string().contains("another issuer"), "{review}");
+    assert!(review["error"].to_string().contains("the issuer in"), "{review}");
     world
         .change(
             json!({"issuer": {"url": ISSUER, "certificateAuthority": world.discovery.authority}}),
         )
         .await;
     let review = world.review(&key.token(json!({})), &[]).await;
-    assert!(review["error"].to_string().contains("keys cannot be had"), "{review}");
+    assert!(review["error"].to_string().contains("cannot fetch the provider's keys"), "{review}");
     assert_eq!((world.discovery.calls(), world.keys.calls()), (2, 0));
     world.server.stop().await;
 }

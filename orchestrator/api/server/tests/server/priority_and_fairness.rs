@@ -1,4 +1,4 @@
-//! Who waits for whom. The crowd lists or writes; anna wants to be served all the same.
+//! Tests of API Priority and Fairness. The user anna must be served while other clients generate load.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,14 +21,14 @@ use super::*;
 const FLOWS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 const NEVER: Duration = Duration::from_secs(3600);
-/// Of `global-default`.
+/// The hand size of `global-default`.
 const HAND: usize = 6;
 
-/// Lets everybody do everything, and notes who has listed. Those called `held` get no further until they are let.
+/// An authorizer that allows everything and records listing users. It blocks the user `held` until released.
 struct BlockingAuthorizer {
     listers: Mutex<Vec<String>>,
     held: Semaphore,
-    /// How often they have come.
+    /// The number of requests from `held`.
     knocks: AtomicUsize,
 }
 
@@ -47,7 +47,7 @@ impl Authorizer for BlockingAuthorizer {
     }
 }
 
-/// A server with so many ConfigMaps of 16 KiB.
+/// Starts a server with `maps` ConfigMaps of 16 KiB.
 async fn with(seating: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuthorizer>) {
     let door = Arc::new(BlockingAuthorizer {
         listers: Mutex::default(),
@@ -66,12 +66,12 @@ async fn with(seating: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuth
     (server, door)
 }
 
-/// Nobody loses seats or is sent away for the time that a busy machine takes.
+/// Disables seat reclaiming and queue timeouts, so that a slow test machine does not trigger them.
 fn timeless() -> SeatLimits {
     SeatLimits { patience: NEVER, wait: NEVER, ..Limits::default().seating }
 }
 
-/// One connection of somebody.
+/// One user's connection.
 #[derive(Clone)]
 struct Client(SendRequest<Full<Bytes>>);
 
@@ -80,7 +80,7 @@ impl Client {
         let stream = server.connect(Some(server.pki.identity(name, &[]))).await.expect("connected");
         stream.get_ref().0.set_nodelay(true).expect("a socket");
         let mut builder = Builder::new(TokioExecutor::new());
-        // An answer that is not read soon stops.
+        // A small window stalls unread responses quickly.
         builder.initial_stream_window_size(32 * 1024).initial_connection_window_size(1 << 30);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.expect("HTTP/2");
         tokio::spawn(connection);
@@ -92,7 +92,7 @@ impl Client {
         timeout(DEADLINE, self.0.send_request(request)).await.expect("in time").expect("an answer")
     }
 
-    /// The code, when all has been read.
+    /// Reads the entire response and returns its status code.
     async fn read(self, path: &str) -> u16 {
         let (head, body) = self.ask("GET", path, "").await.into_parts();
         timeout(DEADLINE, body.collect()).await.expect("in time").expect("a body");
@@ -108,7 +108,7 @@ async fn until(is_so: impl Fn() -> bool) {
     }
 }
 
-/// Gives `held` a level with one seat; the uids of its schema and of that.
+/// Assigns `held` to a one-seat level. Returns the UIDs of the schema and the level.
 async fn confine(server: &TestServer, response: Value) -> [String; 2] {
     let limited = json!({"nominalConcurrencyShares": 1, "borrowingLimitPercent": 0, "limitResponse": response});
     let level =
@@ -125,7 +125,7 @@ async fn confine(server: &TestServer, response: Value) -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_lists_of_one_client_run_one_at_a_time_and_others_go_before_them() {
+async fn one_clients_lists_run_serially_and_others_overtake() {
     let (server, door) = with(timeless(), 12).await;
     let mut crowd = Vec::new();
     for _ in 0..24 {
@@ -144,7 +144,7 @@ async fn many_lists_of_one_client_run_one_at_a_time_and_others_go_before_them() 
     server.stop().await;
 }
 
-/// Without turns, each of her requests waits for a list of about every connection, and that several times.
+/// Without flow control, each of anna's requests would wait several times for a list from nearly every connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_lists_in_a_loop_does_not_slow_another() {
     const CONNECTIONS: usize = 32;
@@ -158,7 +158,7 @@ async fn a_client_that_lists_in_a_loop_does_not_slow_another() {
     for client in clients {
         let lists = Arc::clone(&lists);
         crowd.spawn(async move {
-            // Every object is read for it, and nothing has to be sent.
+            // This list scans every object but returns none.
             while client.clone().read("/api/v1/configmaps?labelSelector=a&resourceVersion=0").await
                 == 200
             {
@@ -181,7 +181,7 @@ async fn a_client_that_lists_in_a_loop_does_not_slow_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_reads_and_watches_keep_no_seats() {
+async fn unread_responses_and_watches_hold_no_seats() {
     let (server, _) = with(timeless(), 40).await;
     let slow = Client::of(&server, "slow").await;
     let mut unread = Vec::new();
@@ -205,7 +205,7 @@ async fn answers_that_nobody_reads_and_watches_keep_no_seats() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_wait_for_somebody_else_give_up_their_seats_and_go_on_later() {
+async fn blocked_writes_yield_their_seats_and_resume() {
     let (server, door) =
         with(SeatLimits { seats: 1, wait: NEVER, ..Limits::default().seating }, 0).await;
     let held = Client::of(&server, "held").await;
@@ -219,12 +219,12 @@ async fn writes_that_wait_for_somebody_else_give_up_their_seats_and_go_on_later(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_finds_no_room_or_waits_too_long_is_told_when_to_come_back_and_by_whom() {
+async fn full_queue_or_timeout_returns_retry_after_and_level() {
     let queue =
         json!({"type": "Queue", "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 2}});
     for (response, wait, waiting, why) in [
-        (json!({"type": "Reject"}), NEVER, 0, "has no room"),
-        (queue.clone(), NEVER, 2, "has no room"),
+        (json!({"type": "Reject"}), NEVER, 0, "has no capacity"),
+        (queue.clone(), NEVER, 2, "has no capacity"),
         (queue, Duration::from_millis(20), 0, "too long"),
     ] {
         let (server, door) = with(SeatLimits { wait, ..timeless() }, 0).await;
@@ -250,7 +250,7 @@ async fn who_finds_no_room_or_waits_too_long_is_told_when_to_come_back_and_by_wh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_has_ten_thousand_watches_and_each_is_told() {
+async fn ten_thousand_watches_of_one_client_all_get_events() {
     let (server, _) = with(Limits::default().seating, 0).await;
     let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion=1");
     let mut watches = Vec::new();

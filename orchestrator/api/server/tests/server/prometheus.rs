@@ -25,7 +25,7 @@ async fn metrics(server: &TestServer) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_counted_by_what_is_served_and_not_by_what_clients_say() {
+async fn metric_labels_come_from_served_resources_not_client_input() {
     let server = server().await;
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "c"}})).await;
     for path in [
@@ -64,7 +64,7 @@ async fn requests_are_counted_by_what_is_served_and_not_by_what_clients_say() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_monitors_reads_metrics_and_nothing_else_of_a_node() {
+async fn monitoring_role_reads_only_node_metrics() {
     let server = server().await;
     let code = async |groups: Option<&[&str]>, path: &str| {
         let identity = groups.map(|groups| server.pki.identity("bob", groups));
@@ -75,7 +75,7 @@ async fn who_monitors_reads_metrics_and_nothing_else_of_a_node() {
     assert_eq!(code(None, "/metrics").await, 401);
     assert_eq!(code(Some(&[]), "/metrics").await, 403);
     assert_eq!(code(monitors, "/metrics").await, 200);
-    // Who may ask learns that there is no such node.
+    // 404 means that the request was authorized, since the node does not exist.
     for (path, expected) in [
         ("metrics", 404),
         ("metrics/cadvisor", 404),
@@ -95,7 +95,7 @@ async fn who_monitors_reads_metrics_and_nothing_else_of_a_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_that_is_not_there_is_counted_by_its_name() {
+async fn unreachable_webhook_is_counted_by_name() {
     let server = server().await;
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["configmaps"]});
     let webhook = json!({
@@ -120,7 +120,7 @@ async fn a_webhook_that_is_not_there_is_counted_by_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_a_span_of_its_clients_trace_unless_that_is_a_stranger() {
+async fn authenticated_request_joins_its_clients_trace() {
     struct NoMetrics;
     impl ExtraMetrics for NoMetrics {
         fn write(&self, _: &mut Exposition, _: &View) {}

@@ -1,4 +1,4 @@
-//! Requests that are passed on to pods, Services and nodes.
+//! Tests of the pod, Service and node proxy.
 
 use std::convert::Infallible;
 
@@ -16,7 +16,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const NODES: &str = "/api/v1/nodes";
 
-/// Pods with a site at port 80, the same by TLS at 443, an echo by WebSocket at 81, and nobody elsewhere.
+/// Fake pods with HTTP on port 80, HTTPS on 443 and a WebSocket echo on 81. Other ports are closed.
 struct FakeBackends(Arc<ServerConfig>);
 
 impl PodStreams for FakeBackends {
@@ -52,11 +52,11 @@ impl PodStreams for FakeBackends {
 async fn serve(pod: String, stream: impl AsyncRead + AsyncWrite + Unpin) {
     let site = service_fn(|request| page(pod.clone(), request));
     let served = hyper::server::conn::http1::Builder::new();
-    // The other end leaves when it has what it wanted.
+    // The client may disconnect once it has its response.
     let _ = served.serve_connection(TokioIo::new(stream), site).await;
 }
 
-/// `/page` and `/moved` are what browsers meet; everything else says what was asked.
+/// `/page` and `/moved` serve browser content. Other paths echo the request.
 async fn page(
     pod: String,
     request: Request<Incoming>,
@@ -112,7 +112,7 @@ async fn sites() -> TestServer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_gets_the_request_as_it_was_sent() {
+async fn pod_receives_the_request_unchanged() {
     let server = sites().await;
     let headers = [
         ("authorization", "Bearer of secrets"),
@@ -143,7 +143,7 @@ async fn a_pod_gets_the_request_as_it_was_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_a_pod_run_nothing_in_the_origin_of_the_api() {
+async fn pod_content_is_sandboxed_from_the_api_origin() {
     let server = sites().await;
     let (path, typed) = (format!("{PODS}/p/proxy/page"), ("sec-fetch-site", "none"));
     let (code, headers, _) = server.get(&path, &[typed]).await;
@@ -154,7 +154,7 @@ async fn pages_of_a_pod_run_nothing_in_the_origin_of_the_api() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_a_pod_link_to_each_other() {
+async fn pod_links_are_rewritten_through_the_proxy() {
     let server = sites().await;
     let proxy = format!("{PODS}/http:p:80/proxy");
     let (code, headers, _) = server.get(&format!("{proxy}?a=b"), &[]).await;
@@ -169,7 +169,7 @@ async fn pages_of_a_pod_link_to_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_socket_of_a_pod_is_opened_through_the_proxy() {
+async fn websocket_to_a_pod_works_through_the_proxy() {
     let server = sites().await;
     let request = format!("wss://localhost{PODS}/p:81/proxy/echo").into_client_request();
     let stream = server.connect(Some(server.pki.self_signed(true))).await.expect("connected");
@@ -185,7 +185,7 @@ async fn a_socket_of_a_pod_is_opened_through_the_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_answers_by_its_ready_pods_and_nothing_else() {
+async fn service_proxy_uses_only_ready_pods() {
     let server = sites().await;
     let ports = json!([{"name": "web", "port": 8080, "targetPort": 80}, {"name": "tls", "port": 8443, "targetPort": 443}]);
     server.create(SERVICES, &json!({"metadata": {"name": "s"}, "spec": {"ports": ports}})).await;
@@ -212,7 +212,7 @@ async fn a_service_answers_by_its_ready_pods_and_nothing_else() {
         })
     };
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    // Not ready; not its address; no pod at all.
+    // Endpoints that are not ready, have the wrong address, or are not pods.
     let elsewhere = json!({"addresses": ["192.0.2.1"]});
     let wrong =
         vec![endpoint("10.244.0.7", "p", false), endpoint("10.96.0.1", "p", true), elsewhere];
@@ -235,11 +235,11 @@ async fn a_service_answers_by_its_ready_pods_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_or_cannot_reach_a_pod_is_told_why() {
+async fn forbidden_or_unreachable_pod_reports_the_reason() {
     let server = sites().await;
     for (path, expected, message) in [
         ("p:82/proxy/", 503, "error trying to reach service: connection refused"),
-        ("p:http/proxy/", 400, "\"http\" is not the number of a port"),
+        ("p:http/proxy/", 400, "\"http\" is not a port number"),
         ("nope/proxy/", 404, "pods \"nope\" not found"),
     ] {
         let (code, _, text) = server.get(&format!("{PODS}/{path}"), &[]).await;
@@ -258,7 +258,7 @@ async fn who_may_not_or_cannot_reach_a_pod_is_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_answers_what_a_kubelet_does_and_podium_has() {
+async fn node_proxy_serves_the_supported_kubelet_endpoints() {
     let server = sites().await;
     server.create(NODES, &json!({"metadata": {"name": "n"}})).await;
     server.create(NODES, &json!({"metadata": {"name": "m"}})).await;

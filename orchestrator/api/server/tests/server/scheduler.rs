@@ -1,4 +1,4 @@
-//! A scheduler of somebody else's, with the roles that Kubernetes has for one.
+//! Tests of a third-party scheduler with Kubernetes' standard roles.
 
 use http_body_util::BodyExt as _;
 
@@ -8,7 +8,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_scheduler_does_its_work_with_the_usual_roles_and_no_more() {
+async fn second_scheduler_works_with_only_the_standard_roles() {
     let server = server().await;
     for role in ["system:kube-scheduler", "system:volume-scheduler"] {
         let binding = json!({

@@ -1,4 +1,4 @@
-//! One version of a custom kind: what its schema makes of requests, and how it is published.
+//! Tests of CRD schemas: their effect on requests, and their publication.
 
 #[path = "schemas/openapi.rs"]
 mod openapi;
@@ -12,7 +12,7 @@ const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const APPLY: (&str, &str) = ("content-type", "application/apply-patch+yaml");
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 
-/// A definition whose versions all have this schema; objects are stored in the last.
+/// Returns a CRD whose versions all have this schema. The last is the storage version.
 fn definition(group: &str, kind: &str, versions: &[&str], schema: &Value) -> Value {
     let plural = format!("{}s", kind.to_lowercase());
     let version = |name: &&str| json!({"name": name, "served": true, "storage": Some(name) == versions.last(), "schema": {"openAPIV3Schema": schema}});
@@ -30,7 +30,7 @@ fn with_spec(spec: &Value) -> Value {
     json!({"type": "object", "description": "Foo is for tests.", "properties": {"spec": spec}})
 }
 
-/// Bars that need a name, and may have a feeling.
+/// Returns a schema with `bars`, each with a required name and an optional feeling.
 fn with_bars() -> Value {
     with_spec(
         &json!({"type": "object", "description": "What a Foo shall be.", "properties": {"bars": {
@@ -44,7 +44,7 @@ fn with_bars() -> Value {
     )
 }
 
-/// Stores a definition, new or changed.
+/// Creates or updates a CRD.
 async fn define(server: &TestServer, crd: &Value) {
     let mut crd = crd.clone();
     crd["apiVersion"] = json!("apiextensions.k8s.io/v1");
@@ -59,7 +59,7 @@ async fn serving(crd: &Value) -> TestServer {
     server
 }
 
-/// Applies YAML to the Foo `a`, strictly; its first line is the fifth.
+/// Strictly applies YAML to the Foo `a`. `rest` starts at line 5.
 async fn apply(server: &TestServer, manager: &str, rest: &str) -> (u16, Value) {
     let body = format!("apiVersion: example.org/v1\nkind: Foo\nmetadata:\n  name: a\n{rest}");
     let path = format!("{FOO}?fieldManager={manager}&fieldValidation=Strict");
@@ -67,7 +67,7 @@ async fn apply(server: &TestServer, manager: &str, rest: &str) -> (u16, Value) {
     (code, parsed(&text))
 }
 
-/// Makes a Foo as kubectl does.
+/// Creates a Foo as kubectl does.
 async fn create(server: &TestServer, mut object: Value) -> (u16, Value) {
     object["metadata"]["generateName"] = json!("foo-");
     let path = format!("{FOOS}?fieldValidation=Strict");
@@ -82,7 +82,7 @@ fn assert_refused((code, status): (u16, Value), expected: u16, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_applied_has_only_fields_of_the_schema() {
+async fn apply_accepts_only_schema_fields() {
     let server = serving(&foos(&with_bars())).await;
     let refused = apply(&server, "m", "unknownField: x\nspec: {bars: [{name: a}]}").await;
     assert_refused(refused, 400, ".unknownField: field not declared in schema");
@@ -96,7 +96,7 @@ async fn what_is_applied_has_only_fields_of_the_schema() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_unknown_fields_are_kept_they_can_be_applied_but_not_twice() {
+async fn preserved_unknown_fields_apply_but_not_as_duplicates() {
     let server = serving(&foos(&json!({"type": "object", PRESERVE: true}))).await;
     let refused = apply(&server, "m", "spec:\n  foo: 1\n  foo: 2\n").await;
     assert_refused(refused, 400, r#"line 7: key "foo" already set in map"#);
@@ -113,7 +113,7 @@ async fn where_unknown_fields_are_kept_they_can_be_applied_but_not_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metadata_has_its_own_fields_only_wherever_it_stands() {
+async fn root_and_embedded_metadata_allow_only_known_fields() {
     let inner = json!({"type": "object", "x-kubernetes-embedded-resource": true, PRESERVE: true});
     let server = serving(&foos(&with_spec(&inner))).await;
     let rest = "  unknownMeta: x\nspec: {apiVersion: v1, kind: Pod, metadata: {unknownSubMeta: x}}";
@@ -125,7 +125,7 @@ async fn metadata_has_its_own_fields_only_wherever_it_stands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_custom_object_is_changed_at_a_version_and_not_strategically() {
+async fn custom_resource_needs_resource_version_and_no_strategic_patch() {
     let mut crd = foos(&json!({"type": "object", PRESERVE: true}));
     crd["spec"]["versions"][0]["subresources"] = json!({"status": {}});
     crd["spec"]["names"]["listKind"] = json!("Flock");
@@ -146,7 +146,7 @@ async fn a_custom_object_is_changed_at_a_version_and_not_strategically() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_custom_object_is_scaled_shown_and_selected_by_its_paths() {
+async fn crd_paths_drive_scale_columns_and_field_selectors() {
     let size = json!({"type": "object", "properties": {"size": {"type": "integer", "maximum": 9}}});
     let mut schema = with_spec(&size);
     schema["properties"]["status"] = json!({"type": "object", PRESERVE: true});

@@ -1,4 +1,4 @@
-//! Claims at the door: their class, their limits, and the parts that drivers write.
+//! Tests of PersistentVolumeClaim admission, and of the statuses that CSI drivers write.
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn assert_forbidden((code, status): (u16, Value), words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_gets_the_default_class_and_grows_as_class_range_and_quota_allow() {
+async fn pvc_gets_default_class_and_expands_within_its_limits() {
     let server = server().await;
     let marked = json!({"annotations": {podium_types::storage::DEFAULT_CLASS: "true"}});
     post(&server, CLASSES, "usual", json!({"metadata": marked, "provisioner": "disk.example"}))
@@ -73,7 +73,7 @@ async fn a_claim_gets_the_default_class_and_grows_as_class_range_and_quota_allow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statuses_of_claims_volumes_and_attachments_are_patched_and_replaced() {
+async fn storage_statuses_support_patch_and_update() {
     let server = server().await;
     let condition = |kind| json!({"conditions": [{"type": kind, "status": "True"}]});
     let reason = |reason| json!({"reason": reason, "message": "for a test"});
@@ -115,7 +115,7 @@ async fn statuses_of_claims_volumes_and_attachments_are_patched_and_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_with_an_inline_volume_of_a_driver_is_made_found_changed_and_deleted() {
+async fn pod_with_inline_csi_volume_supports_its_lifecycle() {
     let server = server().await;
     let (pods, mut pod) = ("/api/v1/namespaces/default/pods", lifecycle::example("pods"));
     let source = json!({"driver": "disk.example", "volumeAttributes": {"size": "1"}});

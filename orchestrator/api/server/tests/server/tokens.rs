@@ -1,4 +1,4 @@
-//! Clients that have nothing but a token, as those in pods do.
+//! Tests of bearer token authentication, as used by in-cluster clients.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const IDENTITY: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const PROTOBUF: (&str, &str) = ("content-type", "application/vnd.kubernetes.protobuf");
 
-/// An account, and the header with a token of it that is bound to a new pod.
+/// Creates a ServiceAccount and a pod, and returns a header with a pod-bound token.
 async fn enter(server: &TestServer) -> String {
     server.create(ACCOUNTS, &json!({"metadata": {"name": "robot"}})).await;
     let spec = json!({"serviceAccountName": "robot", "containers": [{"name": "c", "image": "i"}]});
@@ -31,7 +31,7 @@ async fn code(server: &TestServer, header: &str, path: &str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_who_its_token_says_for_as_long_as_its_pod_is_there() {
+async fn token_authenticates_while_its_pod_exists() {
     let server = server().await;
     let header = enter(&server).await;
     let asked = request("POST", IDENTITY, &[("authorization", &header)], "{}");
@@ -51,7 +51,7 @@ async fn a_client_is_who_its_token_says_for_as_long_as_its_pod_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_find_what_tokens_are_checked_by() {
+async fn issuer_discovery_publishes_verification_keys() {
     let server = server().await;
     let header = enter(&server).await;
     let get = async |path: &str| {
@@ -75,10 +75,10 @@ async fn others_find_what_tokens_are_checked_by() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kubectl_asks_for_a_token_in_protobuf() {
+async fn token_request_accepts_protobuf() {
     let server = server().await;
     enter(&server).await;
-    // The envelope with what it is, and in it: spec{audiences ["a"], expirationSeconds 600}.
+    // The envelope with the type, containing spec{audiences ["a"], expirationSeconds 600}.
     let body = b"k8s\0\x0a\x28\x0a\x18authentication.k8s.io/v1\x12\x0cTokenRequest\x12\x08\x12\x06\x0a\x01a\x20\xd8\x04";
     let (code, _, text) =
         server.call("POST", &format!("{ACCOUNTS}/robot/token"), &[PROTOBUF], body).await;
@@ -87,9 +87,9 @@ async fn kubectl_asks_for_a_token_in_protobuf() {
     server.stop().await;
 }
 
-/// What is kept for users is theirs by a token, too.
+/// Token clients get the resources reserved for authenticated users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_shown_a_token_is_no_stranger_any_more() {
+async fn valid_token_promotes_the_connection() {
     let limits = Limits::default();
     let short = Duration::from_millis(300);
     let strangers = ClientLimits { idle: short, ..limits.strangers };
@@ -108,7 +108,7 @@ async fn who_has_shown_a_token_is_no_stranger_any_more() {
     };
     assert_eq!(ask(&[]).await, "strangers");
     assert_ne!(ask(&[("authorization", &header)]).await, "strangers");
-    // Strangers take all places there are for them, and this one does not have to make room, whether it is asked something or not.
+    // Fill all unauthenticated slots. This connection must survive, whether busy or idle.
     let mut others = Vec::new();
     for number in 0..200_u8 {
         others.push(server.reach([127, 0, 6, number / 2 + 1]).await);
@@ -120,7 +120,7 @@ async fn who_has_shown_a_token_is_no_stranger_any_more() {
 
 /// Informers have a watch for each kind, all on one connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_opens_more_streams_than_strangers_have() {
+async fn token_client_gets_the_authenticated_stream_limit() {
     let server = server().await;
     let header = enter(&server).await;
     let stream = TokioIo::new(server.connect(None).await.expect("connected"));
@@ -136,7 +136,7 @@ async fn a_token_opens_more_streams_than_strangers_have() {
         let request = request.body(Empty::<Bytes>::new()).expect("a request");
         async move { sender.send_request(request).await.expect("an answer") }
     };
-    // What an account may do here is little; that it is answered at all is what counts.
+    // The account has few permissions. Getting a 403 shows that the stream was accepted.
     let asked = (0..40).map(|_| ask(Some(&header), "/api/v1/namespaces?watch=true"));
     for answer in futures::future::join_all(asked).await {
         assert_eq!(answer.status(), 403);
@@ -148,9 +148,9 @@ async fn a_token_opens_more_streams_than_strangers_have() {
     server.stop().await;
 }
 
-/// Bad tokens draw nothing out of a server that no token would not.
+/// Invalid tokens consume no more resources than anonymous requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_tokens_leave_strangers_what_they_are() {
+async fn invalid_tokens_keep_anonymous_limits() {
     let server = server().await;
     let good = enter(&server).await;
     let mut bad = good.clone();
@@ -161,7 +161,7 @@ async fn bad_tokens_leave_strangers_what_they_are() {
             let asked = request("POST", CONFIG_MAPS, &[("authorization", token)], &body);
             let answer = server.send(None, asked).await.expect("an answer");
             assert_eq!(answer.status(), 401);
-            // A request has its memory until its answer is gone.
+            // A request holds its memory until its response is sent.
             let freed = async {
                 while server.server.strangers_memory_bytes() > 0 {
                     tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Whom the API calls, how it knows who they are, and what their answers may cost.
+//! Tests of the webhook client: endpoint resolution, TLS verification and response limits.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::webhook::{Webhook, WebhookReply};
 
 const PATIENCE: CallLimits = CallLimits { time: DEADLINE, answer_bytes: 1024 * 1024 };
 
-/// Pods whose ports are those of this machine; the machine of one that is called `dead` says nothing.
+/// Fake pods backed by local ports. Connections to the pod named `dead` hang.
 pub(super) struct LocalPods;
 
 impl PodStreams for LocalPods {
@@ -31,7 +31,7 @@ impl PodStreams for LocalPods {
     }
 }
 
-/// Makes a Service of `default` with these pods, in which the webhook listens, and gives the `clientConfig` for it.
+/// Creates a Service in `default` whose pods serve the webhook, and returns its `clientConfig`.
 pub(super) async fn serve(server: &TestServer, hook: &Webhook, name: &str, pods: &[&str]) -> Value {
     const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
     let service = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 443}]}});
@@ -65,7 +65,7 @@ fn assert_fails(answer: Result<Value, String>, why: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_believed_for_its_name_by_whom_it_is_said_to_be_known() {
+async fn server_is_verified_by_name_and_ca_bundle() {
     let (server, hook) = (server().await, Webhook::start(Value::clone).await);
     let callee = WebhookTarget::of(&hook.client_config());
     assert_eq!(post(&server, &callee).await, Ok(json!(7)));
@@ -99,7 +99,7 @@ async fn a_server_is_believed_for_its_name_by_whom_it_is_said_to_be_known() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_is_used_again_and_one_that_was_closed_is_no_failure() {
+async fn connections_are_reused_and_closed_ones_replaced() {
     let (server, hook) = (server().await, Webhook::start(Value::clone).await);
     let callee = WebhookTarget::of(&hook.client_config());
     for _ in 0..5 {
@@ -114,7 +114,7 @@ async fn a_connection_is_used_again_and_one_that_was_closed_is_no_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_has_an_end_in_time_and_size_and_leads_nowhere_else() {
+async fn response_has_time_and_size_limits_and_no_redirects() {
     let hook = Webhook::start(|body: &Value| match body.as_str() {
         Some("hang") => WebhookReply::Held(Value::Null),
         Some("flood") => WebhookReply::Flood(100 << 20),
@@ -135,7 +135,7 @@ async fn an_answer_has_an_end_in_time_and_size_and_leads_nowhere_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_is_called_in_a_ready_pod_that_answers() {
+async fn service_call_uses_a_responsive_ready_pod() {
     let (server, hook) =
         (TestServer::start(Arc::new(LocalPods)).await, Webhook::start(Value::clone).await);
     let callee = WebhookTarget::of(&serve(&server, &hook, "hook", &["dead", "alive"]).await);
@@ -179,7 +179,7 @@ async fn redirects_are_followed_on_request_and_only_to_https() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn url_is_reached_through_the_proxy_and_directly_if_the_proxy_denies_it() {
+async fn url_uses_the_proxy_and_falls_back_to_direct() {
     // Linux connects this address to loopback, but unlike 127.0.0.1 it is not exempt from the proxy.
     const HOST: &str = "0.0.0.0";
     let own = rcgen::generate_simple_self_signed([HOST.to_owned()]).expect("a certificate");

@@ -1,4 +1,4 @@
-//! Admission by webhooks, over HTTPS to a server that is one.
+//! Tests of admission webhooks against a real HTTPS server.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,7 @@ const VALIDATING: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhoo
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 
-/// The answer to a review that says this.
+/// Wraps `response` in an AdmissionReview that matches the request.
 fn respond(review: &Value, mut response: Value) -> Value {
     response["uid"] = review["request"]["uid"].clone();
     json!({"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response})
@@ -45,7 +45,7 @@ fn add(review: &Value, path: &str, value: Value) -> Value {
     patch(review, &json!([{"op": "add", "path": path, "value": value}]))
 }
 
-/// A webhook for all that is done to these resources, with more that it says.
+/// Returns a webhook entry for all operations on these resources, with extra fields.
 fn entry(hook: &Webhook, resources: &[&str], more: Value) -> Value {
     let rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources});
     let mut entry = json!({
@@ -70,7 +70,7 @@ impl TestServer {
         self.create(kind, &json!({"metadata": metadata, "webhooks": [entry]})).await
     }
 
-    /// The code and the body of the answer. A patch is a merge patch.
+    /// Sends a request and returns the status code and body. PATCH uses a merge patch.
     async fn ask(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
         let headers: &[(&str, &str)] = if method == "PATCH" { &[MERGE] } else { &[] };
         let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -95,7 +95,7 @@ const DENIED: (u16, &str) =
     (400, "admission webhook \"hook.example.com\" denied the request: not here");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhook_configurations_are_discovered_and_completed() {
+async fn webhook_configurations_are_discovered_and_defaulted() {
     let (server, hook) = (server().await, Webhook::start(allow).await);
     let groups = server.done("GET", "/apis", &Value::Null).await;
     let mut groups = groups["groups"].as_array().expect("groups").iter();
@@ -120,7 +120,7 @@ async fn webhook_configurations_are_discovered_and_completed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhooks_count_as_long_as_they_are_listed_and_as_their_rules_say() {
+async fn webhooks_apply_while_configured_and_by_their_rules() {
     let server = server().await;
     let changes = Webhook::start(|it: &Value| add(it, "/data/b", json!("2"))).await;
     for (kind, hook) in [(MUTATING, changes), (VALIDATING, Webhook::start(deny).await)] {
@@ -153,7 +153,7 @@ async fn webhooks_count_as_long_as_they_are_listed_and_as_their_rules_say() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_webhook_is_asked_about_webhooks_or_about_what_the_cluster_lives_by() {
+async fn webhook_config_and_cluster_critical_writes_are_exempt() {
     let (server, hook) = (server().await, Webhook::start(deny).await);
     server.create(PODS, &pod("p")).await;
     for (kind, name) in [(MUTATING, "a"), (VALIDATING, "a"), (MUTATING, "b"), (VALIDATING, "b")] {

@@ -27,7 +27,7 @@ async fn next(socket: &mut Socket) -> Message {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ports_are_channels_that_begin_with_their_number() {
+async fn port_forward_channels_start_with_the_port_number() {
     let server = with_pod().await;
     let mut socket = open(&server, "portforward?ports=80&ports=81", "v4.channel.k8s.io").await;
     let mut heard = vec![Vec::new(); 4];
@@ -52,7 +52,7 @@ async fn ports_are_channels_that_begin_with_their_number() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ports_are_letters_for_those_who_read_no_bytes() {
+async fn port_forward_supports_base64_channels() {
     let server = with_pod().await;
     let mut socket = open(&server, "portforward?ports=80", "v4.base64.channel.k8s.io").await;
     // Each channel begins with the port.
@@ -67,7 +67,7 @@ async fn ports_are_letters_for_those_who_read_no_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_messages_of_a_socket() {
+async fn logs_stream_over_a_websocket() {
     let server = with_pod().await;
     for (protocol, first) in
         [("", "LogOptions"), ("binary.k8s.io", "LogOptions"), ("base64.binary.k8s.io", "TG9nT3B0")]
@@ -79,7 +79,7 @@ async fn a_log_is_messages_of_a_socket() {
         assert!(message.to_text().expect("text").starts_with(first), "{message:?}");
         assert!(next(&mut socket).await.is_close());
     }
-    // One that is followed ends with the server.
+    // A followed log closes when the server stops.
     let mut socket = open(&server, "log?follow=true", "binary.k8s.io").await;
     assert!(next(&mut socket).await.is_empty());
     assert!(next(&mut socket).await.is_binary());
@@ -88,7 +88,7 @@ async fn a_log_is_messages_of_a_socket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_is_spoken_to_in_letters_and_in_old_protocols() {
+async fn exec_supports_base64_and_legacy_protocols() {
     let server = with_pod().await;
     let run = async |protocol: &str, query: &str, input: &[Message]| {
         let mut socket = open(&server, &format!("exec?stdout=true&{query}"), protocol).await;
@@ -104,7 +104,7 @@ async fn a_program_is_spoken_to_in_letters_and_in_old_protocols() {
         }
     };
     let bytes = |bytes: &'static [u8]| Message::Binary(bytes.into());
-    // Python's client sends texts as such.
+    // The Python client sends input as text messages.
     let input = [Message::text("\0hello"), bytes(b"\xff\0")];
     let heard = run("v5.channel.k8s.io", "command=echo&stdin=true", &input).await;
     assert_eq!(heard[..2], [bytes(b"\x01"), bytes(b"\x01hello")]);
@@ -120,7 +120,7 @@ async fn a_program_is_spoken_to_in_letters_and_in_old_protocols() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_look_may_not_run() {
+async fn read_only_user_cannot_exec() {
     let server = TestServer::start(Arc::new(FakePodStreams)).await;
     create_pod(&server).await;
     let rule = json!({"apiGroups": [""], "resources": ["*"], "verbs": ["get", "list", "watch"]});

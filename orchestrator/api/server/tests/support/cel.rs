@@ -1,4 +1,4 @@
-//! Real CEL for tests. The children are the test's own program, told to run the one test below.
+//! Real CEL evaluators for tests. Each child process is the test binary, running only the test below.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use podium_cel::expressions::{CelEngine as _, Evaluation};
 use podium_cel::{Limits, Pool};
 use tokio::runtime::{Handle, Runtime};
 
-/// Among the arguments it is a filter that no test matches.
+/// Marker argument for child processes. The test harness treats it as a filter that matches nothing.
 const AS_CHILD: &str = "--as-a-child--";
 
 pub fn pool(limits: Limits) -> Pool {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
-    // A test of the pipeline alone has none, and children are waited for in one.
+    // Pipeline-only tests have no Tokio runtime, but waiting for child processes needs one.
     if Handle::try_current().is_err() {
         std::mem::forget(RUNTIME.enter());
     }
     let (_, module) = module_path!().split_once("::").expect("a module of a test");
     let test = format!("{module}::expressions_are_run_by_a_child_of_this_program");
-    // On a busy machine a child may wait long for its seconds of a processor.
+    // On a busy machine, a child may wait long for CPU time.
     let limits = Limits { patience: Duration::from_secs(600), ..limits };
     Pool::new(&["--exact", "--", &test, AS_CHILD], limits)
 }

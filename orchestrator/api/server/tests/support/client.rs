@@ -1,4 +1,4 @@
-//! A server on 127.0.0.1 over a store of one member on real files, and clients of it.
+//! Test API server on 127.0.0.1 with a single-member on-disk store, and its clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,10 +33,10 @@ use crate::pki::{Identity, Pki};
 /// Generous: only a hang takes this long.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Says to anybody on which thread the answer is made.
+/// Unauthenticated endpoint that reports the serving thread.
 pub const THREAD: &str = "/thread";
 
-/// A running server. Its files go with it.
+/// A running server. Its files are deleted on drop.
 pub struct TestServer {
     pub pki: Pki,
     pub address: SocketAddr,
@@ -52,12 +52,12 @@ impl TestServer {
         Self::start_within(Limits::default(), streams).await
     }
 
-    /// One that gives its clients so much.
+    /// Starts a server with custom client limits.
     pub async fn start_within(limits: Limits, streams: Arc<dyn PodStreams>) -> Self {
         Self::start_with(limits, streams, |pipeline| pipeline).await
     }
 
-    /// The same with another pipeline, once the first objects are there.
+    /// Starts a server whose pipeline is customized after bootstrap.
     pub async fn start_with(
         limits: Limits,
         streams: Arc<dyn PodStreams>,
@@ -115,7 +115,7 @@ impl TestServer {
         self.secure(identity, TcpStream::connect(self.address).await?).await
     }
 
-    /// A connection from another address of the loopback, that has said nothing yet.
+    /// Opens a TCP connection from another loopback address.
     pub async fn reach(&self, from: [u8; 4]) -> TcpStream {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(SocketAddr::from((from, 0))).expect("an address");
@@ -146,7 +146,7 @@ impl TestServer {
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
 
-    /// The answer to one request of somebody.
+    /// Sends one request with the given identity.
     pub async fn send(
         &self,
         identity: Option<Identity>,
@@ -159,7 +159,7 @@ impl TestServer {
         Ok(sender.send_request(request).await?)
     }
 
-    /// The answer to a request of the administrator.
+    /// Sends one request as the administrator.
     pub async fn admin(&self, request: Request<Full<Bytes>>) -> Response<Incoming> {
         self.send(Some(self.pki.self_signed(true)), request).await.expect("an answer")
     }
@@ -204,7 +204,7 @@ pub fn request(
     request.body(Full::new(Bytes::copy_from_slice(body.as_ref()))).expect("a request")
 }
 
-/// The lines of an answer that goes on.
+/// Line reader for a streaming response.
 pub struct Lines {
     body: Incoming,
     rest: Vec<u8>,

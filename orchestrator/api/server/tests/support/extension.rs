@@ -1,7 +1,7 @@
-//! An API server of somebody else, as one is written with Kubernetes' library: it learns from the ConfigMap whom to believe, takes
-//! nobody but the front proxy, and asks the cluster what the user may whom the headers name.
+//! Fake extension API server that behaves like one built with Kubernetes' library. It reads the authentication ConfigMap, accepts only the
+//! front proxy, and delegates authorization to the cluster.
 //!
-//! It keeps `flunders` in any group, has every metric, and echoes what is sent to `flunders/NAME/echo`.
+//! It stores `flunders` in any group, serves every metric, and echoes data sent to `flunders/NAME/echo`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -27,19 +27,19 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::{TlsAcceptor, rustls};
 
-/// See the module. It is every pod, and its certificate is for the Service `api` of `default`.
+/// The server, which stands in for every pod. Its certificate is for the Service `api` in `default`.
 #[derive(Clone)]
 pub struct ExtensionServer(pub Arc<ExtensionState>);
 
 pub struct ExtensionState {
-    /// Who vouches for it, in PEM.
+    /// The server's CA, in PEM.
     pub authority: String,
     certificate: (CertificateDer<'static>, KeyPair),
-    /// What the ConfigMap says, and whom it asks.
+    /// The ConfigMap's data, and the pipeline for delegated authorization.
     pub cluster: OnceLock<(Value, Pipeline)>,
     /// The path and the headers of each request.
     pub heard: Mutex<Vec<(String, HeaderMap)>>,
-    /// While this is set it answers nothing.
+    /// While set, the server does not respond.
     pub hangs: AtomicBool,
     flunders: Mutex<Vec<Value>>,
     events: broadcast::Sender<Value>,
@@ -67,7 +67,7 @@ impl ExtensionServer {
         }))
     }
 
-    /// The last request whose path has this in it.
+    /// Returns the last request whose path contains `part`.
     pub fn last(&self, part: &str) -> Option<(String, HeaderMap)> {
         self.0
             .heard
@@ -106,7 +106,7 @@ impl ExtensionServer {
         serde_json::from_str::<Vec<String>>(list.expect("a key")).expect("a list").remove(0)
     }
 
-    /// Whether the cluster lets the user of a request read this, at least.
+    /// Returns true if the cluster allows the request's user to read the resource.
     async fn may(&self, headers: &HeaderMap, group: &str, space: &str, resource: &str) -> bool {
         let all = |setting| -> Vec<&str> {
             let lines = headers.get_all(self.setting(setting)).iter();

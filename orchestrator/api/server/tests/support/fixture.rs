@@ -1,4 +1,4 @@
-//! A pipeline over a store in memory, with clocks and numbers that the test decides.
+//! Test pipeline on an in-memory store, with a deterministic clock and IDs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use serde_json::Value;
 #[path = "cel.rs"]
 pub mod cel;
 
-/// Stands still until somebody moves it.
+/// A manually advanced clock.
 #[derive(Default)]
 pub struct TestClock {
     seconds: AtomicU64,
@@ -55,7 +55,7 @@ impl IdSource for TestIds {
     }
 }
 
-/// What a test has.
+/// The test fixture.
 pub struct Fixture {
     pub store: EphemeralStore,
     pub clock: Arc<TestClock>,
@@ -64,7 +64,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// An empty cluster with its first objects.
+    /// Creates a cluster with only the bootstrap objects.
     pub async fn new() -> Self {
         Self::with(Config::default()).await
     }
@@ -153,7 +153,7 @@ impl Fixture {
     }
 }
 
-/// `ADDED a`
+/// Formats a watch event, such as `ADDED a`.
 pub fn told(event: &WatchEvent) -> String {
     format!("{} {}", event.kind.as_str(), podium_types::object::name(&event.object.value()))
 }

@@ -16,7 +16,7 @@ use tokio_rustls::rustls;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-/// An authority, and what it has made.
+/// A test CA and its credentials.
 pub struct Pki {
     issuer: Issuer<'static, KeyPair>,
     authority: rcgen::Certificate,
@@ -38,7 +38,7 @@ impl Identity {
 }
 
 impl Pki {
-    /// A new authority and a new administrator.
+    /// Generates a CA and an admin key.
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -50,27 +50,27 @@ impl Pki {
         Self { issuer: Issuer::new(params, key), authority, admin }
     }
 
-    /// The authority's certificate.
+    /// Returns the CA certificate.
     pub fn authority(&self) -> CertificateDer<'static> {
         self.authority.der().clone()
     }
 
-    /// The same in PEM.
+    /// Returns the CA certificate in PEM.
     pub fn authority_pem(&self) -> String {
         self.authority.pem()
     }
 
-    /// What a machine config would pin.
+    /// Returns the admin key, as a machine config would pin it.
     pub fn admin_key(&self) -> AdminKey {
         AdminKey(self.admin.subject_public_key_info())
     }
 
-    /// A certificate of the authority.
+    /// Issues a client certificate.
     pub fn identity(&self, name: &str, groups: &[&str]) -> Identity {
         self.identity_of(name, groups, "")
     }
 
-    /// The same with a uid; none if it is empty.
+    /// Issues a client certificate with a UID, unless `uid` is empty.
     pub fn identity_of(&self, name: &str, groups: &[&str], uid: &str) -> Identity {
         let mut params = CertificateParams::default();
         if !uid.is_empty() {
@@ -87,7 +87,7 @@ impl Pki {
         Identity { certificate: certificate.der().clone(), certificate_pem: certificate.pem(), key }
     }
 
-    /// A certificate that a key has signed for itself; of the administrator's key, or of any other.
+    /// Returns a self-signed certificate for the admin key or for a different key.
     pub fn self_signed(&self, admin: bool) -> Identity {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "whoever");
@@ -116,7 +116,7 @@ impl Pki {
         tls_config(parts).expect("good certificates")
     }
 
-    /// For kubectl.
+    /// Returns an admin kubeconfig.
     pub fn kubeconfig(&self, server: &str) -> String {
         let admin = self.self_signed(true);
         let text = |text: &str| STANDARD.encode(text);

@@ -1,4 +1,4 @@
-//! A server of others on 127.0.0.1: it speaks HTTPS, answers as a closure says, and remembers what it was asked.
+//! Fake HTTPS webhook server on 127.0.0.1. Responds through a closure and records requests.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,21 +20,21 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::{TlsAcceptor, rustls};
 
-/// What it is called beside its address: it can stand behind the Service `hook` of `default`.
+/// DNS name in the certificate, so that the server can back the Service `hook` in `default`.
 pub const SERVICE_NAME: &str = "hook.default.svc";
 
-/// What it does with a request.
+/// A scripted response.
 pub enum WebhookReply {
     Json(Value),
     /// A status and a body.
     Raw(u16, &'static str),
     /// A 302 to this URL.
     Redirect(String),
-    /// So many bytes, without saying so before.
+    /// A body of this size, without a declared length.
     Flood(usize),
-    /// Nothing until [`Webhook::release`], then this.
+    /// Responds only after [`Webhook::release`].
     Held(Value),
-    /// This, after a while.
+    /// Responds after a delay.
     Late(Duration, Value),
 }
 
@@ -44,10 +44,10 @@ impl From<Value> for WebhookReply {
     }
 }
 
-/// See the module. It ends when it is dropped.
+/// A running webhook server, stopped on drop.
 pub struct Webhook {
     pub port: u16,
-    /// Who vouches for it, in PEM.
+    /// The server's CA, in PEM.
     pub authority: String,
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -63,7 +63,7 @@ struct Shared {
 }
 
 impl Webhook {
-    /// One whose certificate an authority has signed. `answer` gets the body; null if that is no JSON.
+    /// Starts a server with a CA-signed certificate. `answer` receives the request body, or null if it is not JSON.
     pub async fn start<A: Into<WebhookReply>>(
         answer: impl Fn(&Value) -> A + Send + Sync + 'static,
     ) -> Self {
@@ -77,12 +77,12 @@ impl Webhook {
         Self::showing(&shown.expect("a certificate"), &key, authority, answer).await
     }
 
-    /// What its certificate is made of.
+    /// Returns the server certificate's parameters.
     pub fn names() -> CertificateParams {
         CertificateParams::new(["127.0.0.1", SERVICE_NAME].map(str::to_owned)).expect("good names")
     }
 
-    /// One with this certificate.
+    /// Starts a server with this certificate.
     pub async fn showing<A: Into<WebhookReply>>(
         certificate: &rcgen::Certificate,
         key: &KeyPair,
@@ -111,7 +111,7 @@ impl Webhook {
         Self { port, authority, shared, task }
     }
 
-    /// What names it by its URL.
+    /// Returns a `clientConfig` with the server's URL.
     pub fn client_config(&self) -> Value {
         let url = format!("https://127.0.0.1:{}/", self.port);
         json!({"url": url, "caBundle": STANDARD.encode(&self.authority)})
@@ -126,7 +126,7 @@ impl Webhook {
         self.shared.asked.borrow().len()
     }
 
-    /// Waits until it has been asked so often.
+    /// Waits until the server has received `calls` requests.
     pub async fn called(&self, calls: usize) {
         let mut asked = self.shared.asked.subscribe();
         let enough = asked.wait_for(|asked| asked.len() >= calls);
@@ -136,22 +136,22 @@ impl Webhook {
             .expect("open");
     }
 
-    /// How many connections it has taken.
+    /// Returns the number of accepted connections.
     pub fn connections(&self) -> usize {
         self.shared.accepted.load(Ordering::Relaxed)
     }
 
-    /// How much of its floods it got rid of.
+    /// Returns the bytes sent in oversized responses.
     pub fn flooded_bytes(&self) -> usize {
         self.shared.flooded_bytes.load(Ordering::Relaxed)
     }
 
-    /// Holds nothing back any more.
+    /// Releases all held responses.
     pub fn release(&self) {
         self.shared.released.send_replace(true);
     }
 
-    /// Closes the connections that it has.
+    /// Closes all open connections.
     pub fn hang_up(&self) {
         self.shared.connections.lock().expect("no panic").abort_all();
     }

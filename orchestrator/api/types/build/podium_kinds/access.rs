@@ -1,15 +1,16 @@
-//! The schemas of who may sign in and of what is written down. Fields are named as in the files that Kubernetes reads for the same.
+//! OpenAPI schemas of IdentityProvider (OIDC authentication) and AuditLog. Field names match Kubernetes' configuration files for these
+//! features.
 
 use serde_json::{Value, json};
 
 use super::{METADATA, flag, list, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
     sign_in().into_iter().chain(claims()).chain(audit()).chain(audit_policy())
 }
 
-/// An object with a path, and without a status.
+/// The schema of a top-level kind without a status.
 fn kind(name: &str, description: &str, spec: &str) -> Value {
     object(
         description,
@@ -37,25 +38,26 @@ fn refused() -> Value {
 fn sign_in() -> [(&'static str, Value); 3] {
     let provider = kind(
         "IdentityProvider",
-        "IdentityProvider is a provider of OpenID Connect whose ID tokens the API takes. What their users may do, bindings of roles say.",
-        "Which tokens count, and for whom.",
+        "IdentityProvider is an OpenID Connect (OIDC) provider whose ID tokens the API server accepts. Permissions \
+         come from RBAC role bindings.",
+        "Token validation and user mapping.",
     );
     let spec = object(
-        "IdentityProviderSpec is what an entry of jwt is in Kubernetes' AuthenticationConfiguration.",
+        "IdentityProviderSpec corresponds to one jwt entry in Kubernetes' AuthenticationConfiguration.",
         &json!({
-            "issuer": own("TokenIssuer", "Who signs the tokens."),
-            "claimValidationRules": several("ClaimRule", "What every token has to say."),
-            "claimMappings": own("ClaimMappings", "Which user a token is of."),
+            "issuer": own("TokenIssuer", "Issuer of the tokens."),
+            "claimValidationRules": several("ClaimRule", "Claims that every token must contain."),
+            "claimMappings": own("ClaimMappings", "Mapping from token claims to a user."),
             "userValidationRules": several("UserRule", "Not supported by Podium yet."),
         }),
     );
     let issuer = object(
-        "TokenIssuer says who signs tokens, and where the keys are found.",
+        "TokenIssuer identifies a token issuer and the location of its signing keys.",
         &json!({
-            "url": text("What tokens have in the claim iss; https."),
-            "discoveryURL": text("Where the provider describes itself. Default: the url and /.well-known/openid-configuration."),
-            "certificateAuthority": text("Who vouches for the provider's certificate, in PEM. Default: the machine's authorities."),
-            "audiences": texts("A token has to be for one of them."),
+            "url": text("HTTPS URL that must match the iss claim."),
+            "discoveryURL": text("URL of the discovery document. Default: url followed by /.well-known/openid-configuration."),
+            "certificateAuthority": text("PEM CA bundle that verifies the provider's certificate. Default: the machine's trusted CAs."),
+            "audiences": texts("Accepted audiences. A token must match at least one."),
             "audienceMatchPolicy": text("MatchAny; required if there are several audiences."),
             "egressSelectorType": refused(),
         }),
@@ -65,104 +67,120 @@ fn sign_in() -> [(&'static str, Value); 3] {
 
 fn claims() -> [(&'static str, Value); 6] {
     let rule = json!({
-        "claim": text("Its name."),
-        "requiredValue": text("The text that it has to be."),
+        "claim": text("Name of the claim."),
+        "requiredValue": text("String value that the claim must have."),
         "expression": refused(),
         "message": refused(),
     });
     let mappings = json!({
-        "username": own("PrefixedClaim", "The user's name."),
-        "groups": own("PrefixedClaim", "The user's groups: a text, or a list of them."),
-        "uid": own("PlainClaim", "The user's uid."),
+        "username": own("PrefixedClaim", "Claim that holds the username."),
+        "groups": own("PrefixedClaim", "Claim that holds the user's groups, as a string or a list of strings."),
+        "uid": own("PlainClaim", "Claim that holds the user's UID."),
         "extra": several("ExtraClaim", "Not supported by Podium yet."),
     });
     let prefixed = json!({
-        "claim": text("Its name."),
-        "prefix": text("What is put before its value. Required beside a claim, but may be empty."),
+        "claim": text("Name of the claim."),
+        "prefix": text("Prefix for the claim's value. Required if claim is set, but may be empty."),
         "expression": refused(),
     });
-    let plain = json!({"claim": text("Its name."), "expression": refused()});
+    let plain = json!({"claim": text("Name of the claim."), "expression": refused()});
     let extra = json!({"key": refused(), "valueExpression": refused()});
     let user = json!({"expression": refused(), "message": refused()});
     [
-        ("ClaimRule", object("ClaimRule is something that every token has to say.", &rule)),
-        ("ClaimMappings", object("ClaimMappings make a user of a token's claims.", &mappings)),
-        ("PrefixedClaim", object("PrefixedClaim is a claim that names somebody.", &prefixed)),
-        ("PlainClaim", object("PlainClaim is a claim that is taken as it is.", &plain)),
-        ("ExtraClaim", object("ExtraClaim is something else that is known of a user.", &extra)),
-        ("UserRule", object("UserRule is something that every user has to be.", &user)),
+        ("ClaimRule", object("ClaimRule is a claim that every token must contain.", &rule)),
+        ("ClaimMappings", object("ClaimMappings maps token claims to user attributes.", &mappings)),
+        (
+            "PrefixedClaim",
+            object(
+                "PrefixedClaim is a claim that is mapped to a user or group name with a prefix.",
+                &prefixed,
+            ),
+        ),
+        ("PlainClaim", object("PlainClaim is a claim whose value is used unchanged.", &plain)),
+        ("ExtraClaim", object("ExtraClaim is an additional user attribute.", &extra)),
+        ("UserRule", object("UserRule is a condition that every user must satisfy.", &user)),
     ]
 }
 
 fn audit() -> [(&'static str, Value); 6] {
     let log = kind(
         "AuditLog",
-        "AuditLog says which requests to the API are written down, and where. There is one, named cluster.",
-        "What is written down, and where.",
+        "AuditLog configures audit logging of API requests. It is a singleton named cluster.",
+        "Audit policy and backends.",
     );
     let spec = json!({
-        "policy": own("AuditPolicy", "Which requests, and how much of them."),
-        "file": own("AuditFile", "Into files on each voter, which machines/NAME/audit reads."),
-        "webhook": own("AuditWebhook", "To a server, as lists of events."),
-        "machineLog": flag("Into the log of each voter, without the objects of requests and answers."),
+        "policy": own("AuditPolicy", "Policy that selects the logged requests and the level of detail."),
+        "file": own("AuditFile", "Writes events to files on each voter, readable at machines/NAME/audit."),
+        "webhook": own("AuditWebhook", "Sends batches of events to a webhook."),
+        "machineLog": flag("Writes events to each voter's machine log, without request and response objects."),
     });
     let file = json!({
-        "maxSize": number("int32", "How many MiB a file has before the next one begins. Default: 10."),
-        "maxBackups": number("int32", "How many files are kept beside the one that is written. Default: 4."),
+        "maxSize": number("int32", "Size in MiB at which a file is rotated. Default: 10."),
+        "maxBackups": number("int32", "Number of rotated files to keep in addition to the current one. Default: 4."),
     });
-    let webhook = json!({"clientConfig": own("AuditClientConfig", "Where it is.")});
+    let webhook =
+        json!({"clientConfig": own("AuditClientConfig", "Connection settings of the webhook.")});
     let config = json!({
-        "url": text("Anywhere, by https."),
-        "service": own("AuditService", "Or in the cluster."),
-        "caBundle": {"type": "string", "format": "byte", "description": "Who vouches for its certificate, in PEM. Default: the machine's authorities."},
+        "url": text("HTTPS URL of the webhook."),
+        "service": own("AuditService", "In-cluster Service of the webhook, as an alternative to url."),
+        "caBundle": {"type": "string", "format": "byte", "description": "PEM CA bundle that verifies the server's certificate. Default: the machine's trusted CAs."},
     });
     let service = json!({
-        "namespace": text("Of the Service."),
-        "name": text("Of the Service."),
-        "port": number("int32", "Of the Service. Default: 443."),
-        "path": text("Where events are posted."),
+        "namespace": text("Namespace of the Service."),
+        "name": text("Name of the Service."),
+        "port": number("int32", "Port of the Service. Default: 443."),
+        "path": text("URL path to which events are posted."),
     });
     [
         ("AuditLog", log),
-        ("AuditLogSpec", object("AuditLogSpec is a policy, and where its events go.", &spec)),
-        ("AuditFile", object("AuditFile says how much is kept on each voter.", &file)),
-        ("AuditWebhook", object("AuditWebhook is a server that takes events.", &webhook)),
-        ("AuditClientConfig", object("AuditClientConfig says how a server is reached.", &config)),
-        ("AuditService", object("AuditService is a Service that takes events.", &service)),
+        (
+            "AuditLogSpec",
+            object("AuditLogSpec holds an audit policy and the backends for its events.", &spec),
+        ),
+        ("AuditFile", object("AuditFile configures audit file retention on each voter.", &file)),
+        ("AuditWebhook", object("AuditWebhook is a server that receives audit events.", &webhook)),
+        (
+            "AuditClientConfig",
+            object("AuditClientConfig holds the connection settings of an audit webhook.", &config),
+        ),
+        ("AuditService", object("AuditService is a Service that receives audit events.", &service)),
     ]
 }
 
 fn audit_policy() -> [(&'static str, Value); 3] {
     let stages = texts(
-        "When nothing is written: RequestReceived, ResponseStarted, ResponseComplete, Panic.",
+        "Stages for which no event is logged: RequestReceived, ResponseStarted, ResponseComplete, Panic.",
     );
     let policy = json!({
-        "apiVersion": text("audit.k8s.io/v1, or nothing."),
-        "kind": text("Policy, or nothing."),
-        "metadata": {"$ref": METADATA, "description": "What a policy's file may have; it means nothing."},
-        "rules": several("AuditRule", "The first one that fits a request counts; without one nothing is written."),
+        "apiVersion": text("audit.k8s.io/v1, or empty."),
+        "kind": text("Policy, or empty."),
+        "metadata": {"$ref": METADATA, "description": "Accepted for compatibility with audit policy files, and ignored."},
+        "rules": several("AuditRule", "Audit rules. The first match applies, and a request that matches none is not logged."),
         "omitStages": stages,
-        "omitManagedFields": flag("Whether objects are written without their managedFields."),
+        "omitManagedFields": flag("Whether managedFields are omitted from logged objects."),
     });
     let rule = json!({
         "level": text("None, Metadata, Request or RequestResponse."),
-        "users": texts("By name; all if there are none."),
-        "userGroups": texts("Users in one of them; all if there are none."),
-        "verbs": texts("All if there are none."),
-        "resources": several("AuditResources", "All if there are none."),
-        "namespaces": texts("The empty one is the cluster scope; all if there are none."),
-        "nonResourceURLs": texts("Paths that are of no resource; they may end with a *."),
+        "users": texts("Usernames to match. Empty matches all."),
+        "userGroups": texts("Matches users in any of these groups. Empty matches all."),
+        "verbs": texts("Verbs to match. Empty matches all."),
+        "resources": several("AuditResources", "Resources to match. Empty matches all."),
+        "namespaces": texts("Namespaces to match; an empty string means cluster scope. An empty list matches all."),
+        "nonResourceURLs": texts("Non-resource URL paths to match. A path may end with *."),
         "omitStages": stages,
-        "omitManagedFields": flag("In the place of what the policy says."),
+        "omitManagedFields": flag("Overrides the policy's omitManagedFields."),
     });
     let resources = json!({
-        "group": text("Their API group: empty for core, * for all."),
-        "resources": texts("Such as pods, pods/log, pods/*, */scale or *; all if there are none."),
-        "resourceNames": texts("Only these objects; all if there are none."),
+        "group": text("API group: empty for core, * for all."),
+        "resources": texts("Resources to match, such as pods, pods/log, pods/*, */scale or *. Empty matches all."),
+        "resourceNames": texts("Object names to match. Empty matches all."),
     });
     [
         ("AuditPolicy", object("AuditPolicy is a Policy of audit.k8s.io/v1.", &policy)),
-        ("AuditRule", object("AuditRule says how much is written of some requests.", &rule)),
-        ("AuditResources", object("AuditResources are resources of one group.", &resources)),
+        ("AuditRule", object("AuditRule sets the audit level for matching requests.", &rule)),
+        (
+            "AuditResources",
+            object("AuditResources selects resources in one API group.", &resources),
+        ),
     ]
 }

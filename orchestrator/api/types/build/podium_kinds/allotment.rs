@@ -1,48 +1,55 @@
-//! The schema of what nodes keep for volumes and snapshots.
+//! OpenAPI schema of Allotment, the storage that a node allocates for a volume or a snapshot.
 
 use serde_json::{Value, json};
 
 use super::{flag, kind, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> [(&'static str, Value); 5] {
     let allotment = kind(
         "Allotment",
-        "Allotment is the bytes behind a volume or a snapshot of Podium's own drivers. The cluster makes it. Deleting it erases them, once no PersistentVolume or VolumeSnapshotContent names it.",
+        "Allotment is the storage allocated for a volume or snapshot of Podium's built-in drivers. The cluster \
+         creates it. Deleting it erases the data once no PersistentVolume or VolumeSnapshotContent refers to it.",
         "the handle of the volume or the snapshot",
-        ["What a node is to keep.", "What it says of that. Read-only."],
+        ["Desired storage on the node.", "Status reported by the node. Read-only."],
     );
     let spec = json!({
-        "nodeName": text("The node that has the bytes; for a folder of a server, the one that makes and removes it."),
-        "bytes": number("int64", "How large it is to be, at least."),
-        "block": flag("Whether it is a device without a file system."),
-        "snapshot": flag("Whether it is a copy that is only read, and takes no more room than what is written in it."),
-        "disk": text("The disk of machine.disks that it must lie on."),
-        "source": text("The Allotment of the same node that it begins as a copy of."),
-        "nfs": own("AllotmentServer", "It is a folder of this export, and no file of the node."),
-        "claim": text("The claim for which it was made, or of which it is a snapshot: namespace/name."),
-        "madeFor": text("The uid of that claim or of a VolumeSnapshotContent, for as long as it is of use to nobody else."),
-        "erase": flag("The order to erase it. It is never taken back."),
+        "nodeName": text("Node that stores the data. For an NFS directory, the node that creates and removes it."),
+        "bytes": number("int64", "Minimum size in bytes."),
+        "block": flag("Whether the volume is a raw block device without a file system."),
+        "snapshot": flag("Whether this is a read-only snapshot, which uses space only for written data."),
+        "disk": text("Disk from machine.disks on which the data must be placed."),
+        "source": text("Allotment on the same node to clone."),
+        "nfs": own("AllotmentServer", "NFS export in which the volume is a directory, instead of a file on the node."),
+        "claim": text("PVC for which the volume was created, or of which this is a snapshot, as namespace/name."),
+        "madeFor": text("UID of that PVC or of a VolumeSnapshotContent, set while nothing else can use the data."),
+        "erase": flag("Requests erasure of the data. Irreversible."),
     });
     let server = json!({
-        "server": text("Its name or address."),
+        "server": text("Host name or address of the NFS server."),
         "share": text("The path of the export."),
-        "options": text("Mount options, with commas between them."),
+        "options": text("Comma-separated mount options."),
     });
     let status = json!({
-        "phase": text("Ready, Refused (it could not be made yet), Lost (it was made and is not there) or Erased."),
-        "bytes": number("int64", "How large it is."),
-        "message": text("What keeps it from being as it should."),
+        "phase": text("Ready, Refused (creation has failed so far), Lost (created but now missing) or Erased."),
+        "bytes": number("int64", "Actual size in bytes."),
+        "message": text("Reason why the desired state is not reached."),
     });
     let room = json!({
-        "disk": text("Its name in machine.disks; empty for STATE."),
-        "bytes": number("int64", "What new volumes can have of it, rounded down."),
+        "disk": text("Name of the disk in machine.disks; empty for the STATE partition."),
+        "bytes": number("int64", "Bytes available for new volumes, rounded down."),
     });
     [
         ("Allotment", allotment),
-        ("AllotmentSpec", object("AllotmentSpec says what a node is to keep.", &spec)),
+        (
+            "AllotmentSpec",
+            object("AllotmentSpec describes the storage that a node should allocate.", &spec),
+        ),
         ("AllotmentServer", object("AllotmentServer is an export of an NFS server.", &server)),
-        ("AllotmentStatus", object("AllotmentStatus is the node's answer.", &status)),
-        ("Room", object("Room is what is left of a disk for volumes.", &room)),
+        (
+            "AllotmentStatus",
+            object("AllotmentStatus is the allocation status reported by the node.", &status),
+        ),
+        ("Room", object("Room is a disk's free capacity for volumes.", &room)),
     ]
 }

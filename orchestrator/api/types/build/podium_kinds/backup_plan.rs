@@ -1,60 +1,67 @@
-//! The schema of when the cluster is backed up, and where to.
+//! OpenAPI schema of BackupPlan: the backup schedule and destination.
 
 use serde_json::{Value, json};
 
 use super::{CONDITION, TIME, flag, kind, list, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> [(&'static str, Value); 5] {
     let plan = kind(
         "BackupPlan",
-        "BackupPlan says when the cluster is backed up, and where to. It needs a key: `podium backup key`.",
+        "BackupPlan sets the schedule and destination of cluster backups. It requires a key from `podium backup key`.",
         "cluster",
         [
-            "When, and where to. After each change everything is done once.",
-            "What has come of it. Read-only.",
+            "Schedules and destination. Every change runs all tasks once.",
+            "Results of the backup tasks. Read-only.",
         ],
     );
     let spec = json!({
-        "schedule": text("When a backup goes to the bucket, as for a CronJob. Default: 0 3 * * *."),
-        "rehearsalSchedule": text("When the latest backup is read whole, checked and thrown away. Default: 0 4 * * 0."),
-        "workerSchedule": text("When every worker gets the state, encrypted. Default: @every 6h."),
-        "timeZone": text("Of the schedules. Default: UTC."),
-        "keep": number("int32", "How many backups stay in the bucket. Default: 14."),
-        "suspend": flag("Whether nothing is begun. A restore sets it."),
-        "requested": text("Any text: another one has everything done now."),
-        "s3": own("BackupBucket", "Where backups go. Without it, only workers keep the state."),
+        "schedule": text("Schedule for backups to the bucket, in CronJob syntax. Default: 0 3 * * *."),
+        "rehearsalSchedule": text("Schedule for restore tests, which read and verify the entire latest backup and discard the result. Default: \
+         0 4 * * 0."),
+        "workerSchedule": text("Schedule for sending an encrypted copy of the cluster state to every worker. Default: @every 6h."),
+        "timeZone": text("Time zone of the schedules. Default: UTC."),
+        "keep": number("int32", "Number of backups to retain in the bucket. Default: 14."),
+        "suspend": flag("Prevents new tasks from starting. A restore sets this field."),
+        "requested": text("Arbitrary string. Changing it runs all tasks immediately."),
+        "s3": own("BackupBucket", "Destination bucket. If unset, only workers keep copies of the cluster state."),
     });
     let bucket = json!({
-        "endpoint": text("https:// or http://, a host, and a port if need be."),
-        "bucket": text("Its name. It has to be there."),
-        "prefix": text("The folder in it. No two clusters with one key may have the same."),
-        "region": text("Default: us-east-1."),
-        "virtualHosted": flag("Whether the bucket is named in front of the host, and not in the path."),
+        "endpoint": text("URL with https:// or http://, a host and an optional port."),
+        "bucket": text("Name of an existing bucket."),
+        "prefix": text("Key prefix in the bucket. Clusters that share a backup key must use different prefixes."),
+        "region": text("S3 region. Default: us-east-1."),
+        "virtualHosted": flag("Whether to use virtual-hosted-style instead of path-style addressing."),
         "secretName": text("A Secret in kube-system with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."),
         "caBundle": {
             "type": "string", "format": "byte",
-            "description": "Who vouches for its certificate, in PEM, beside the machine's authorities.",
+            "description": "PEM CA bundle that verifies the server's certificate, in addition to the machine's trusted CAs.",
         },
     });
     let status = json!({
-        "writing": flag("Whether a leader has begun to change the bucket, and has not said that it is done."),
+        "writing": flag("Whether a leader has started modifying the bucket and has not reported completion."),
         "latest": text("The name of the latest backup in the bucket."),
-        "backup": own("BackupRun", "Of backups to the bucket."),
-        "rehearsal": own("BackupRun", "Of rehearsals."),
-        "workers": own("BackupRun", "Of the workers' copies."),
+        "backup": own("BackupRun", "Last run of the backup to the bucket."),
+        "rehearsal": own("BackupRun", "Last run of the restore test."),
+        "workers": own("BackupRun", "Last run of the copy to the workers."),
         "conditions": list(&json!({"$ref": CONDITION}), "BackedUp, Rehearsed and WorkersKeep."),
     });
     let run = json!({
         "tried": {"$ref": TIME, "description": "When the last attempt ended."},
-        "succeeded": {"$ref": TIME, "description": "When the last one ended that has got to its end."},
-        "generation": number("int64", "That of the plan, when the last attempt began."),
+        "succeeded": {"$ref": TIME, "description": "When the last successful attempt ended."},
+        "generation": number("int64", "Generation of the BackupPlan when the last attempt started."),
     });
     [
         ("BackupPlan", plan),
-        ("BackupPlanSpec", object("BackupPlanSpec says when, and where to.", &spec)),
-        ("BackupBucket", object("BackupBucket is a bucket of a server that speaks S3.", &bucket)),
-        ("BackupPlanStatus", object("BackupPlanStatus is what the leader says.", &status)),
-        ("BackupRun", object("BackupRun says when something was done last.", &run)),
+        (
+            "BackupPlanSpec",
+            object("BackupPlanSpec holds the backup schedules and destination.", &spec),
+        ),
+        ("BackupBucket", object("BackupBucket is a bucket on an S3-compatible server.", &bucket)),
+        (
+            "BackupPlanStatus",
+            object("BackupPlanStatus is the backup status reported by the leader.", &status),
+        ),
+        ("BackupRun", object("BackupRun records the last run of a backup task.", &run)),
     ]
 }

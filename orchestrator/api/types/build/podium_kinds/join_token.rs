@@ -1,31 +1,31 @@
-//! The schema of what lets machines in.
+//! OpenAPI schema of JoinToken.
 
 use serde_json::{Value, json};
 
 use super::{TIME, flag, kind, number, object, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> [(&'static str, Value); 3] {
     let token = kind(
         "JoinToken",
-        "JoinToken lets machines into the cluster, for a time and so many. It holds no secret.",
-        "any; founding stands for the config's cluster.token",
-        ["Whom it admits, and as what.", "Whom it has admitted. Read-only."],
+        "JoinToken allows machines to join the cluster, limited by time and number of uses. It contains no secret.",
+        "arbitrary; founding represents cluster.token from the machine config",
+        ["Limits of the token, and the role that it grants.", "Token usage. Read-only."],
     );
     let spec = object(
-        "JoinTokenSpec says whom a token admits, and as what.",
+        "JoinTokenSpec sets a token's limits and the role that it grants.",
         &json!({
-            "publicKey": text("The public half (Ed25519, base64) of what machines have as cluster.joinToken."),
-            "right": text("Worker, or Voter: the cluster may give its machines a vote. Default: Worker."),
-            "expires": {"$ref": TIME, "description": "When it ends. Default: never."},
-            "uses": number("int64", "How many machines it is for, those that have come among them. Default: any number."),
+            "publicKey": text("Public key (Ed25519, base64) that corresponds to cluster.joinToken in the machine config."),
+            "right": text("Worker, or Voter to make the joining machines eligible as voters. Default: Worker."),
+            "expires": {"$ref": TIME, "description": "Expiry time. Default: never."},
+            "uses": number("int64", "Maximum number of machines, including those that have already joined. Default: unlimited."),
             "approval": flag("Whether each machine waits until an administrator has approved it."),
-            "revoked": text("Why it admits nobody any more. The cluster writes it when a machine that has the token is removed."),
+            "revoked": text("Reason why the token is revoked. The cluster sets it when a machine that holds the token is removed."),
         }),
     );
     let status = object(
-        "JoinTokenStatus says whom a token has admitted.",
-        &json!({"used": number("int64", "How many machines have come while it had a number of uses.")}),
+        "JoinTokenStatus reports token usage.",
+        &json!({"used": number("int64", "Number of machines that joined while the token had a use limit.")}),
     );
     [("JoinToken", token), ("JoinTokenSpec", spec), ("JoinTokenStatus", status)]
 }

@@ -1,4 +1,4 @@
-//! The schemas of pools of addresses, of what is given from them, and of the routers that are told.
+//! OpenAPI schemas of the load balancer kinds: AddressPool, Announcement and BGPPeer.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{METADATA, flag, kind, list, number, object, own, text};
 
 const SELECTOR: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.LabelSelector";
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
     pool().into_iter().chain(announcement()).chain(peer())
 }
@@ -20,79 +20,88 @@ fn selector(description: &str) -> Value {
 }
 
 fn pool() -> [(&'static str, Value); 3] {
-    let about = "AddressPool is addresses that the cluster gives to Services of the type LoadBalancer, and announces to the network.";
-    let parts = ["Which addresses, and for whom.", "How many are used. Read-only."];
+    let about = "AddressPool is a set of IP addresses that the cluster assigns to LoadBalancer Services and announces to the network.";
+    let parts = ["Addresses, and the Services that may use them.", "Pool usage. Read-only."];
     let spec = json!({
-        "addresses": texts("Of both families: 192.0.2.200-192.0.2.249, 192.0.2.128/28, or one address."),
-        "onRequest": flag("Only for Services that name the pool or one of its addresses."),
-        "namespaceSelector": selector("Only for Services of these namespaces."),
-        "serviceSelector": selector("Only for Services with these labels."),
-        "nodeSelector": selector("Only these nodes announce."),
-        "announce": text("Link (default): one node answers ARP and NDP for each address. BGP: nodes tell their BGPPeers."),
-        "communities": texts("Of the routes, with BGP: 64512:100, or no-export."),
-        "apiAddress": text("One of the addresses, at whose port 6443 the cluster's API is served."),
+        "addresses": texts("IPv4 or IPv6 ranges (192.0.2.200-192.0.2.249), CIDRs (192.0.2.128/28) or single addresses."),
+        "onRequest": flag("Restricts the pool to Services that request it or one of its addresses."),
+        "namespaceSelector": selector("Restricts the pool to Services in matching namespaces."),
+        "serviceSelector": selector("Restricts the pool to Services with matching labels."),
+        "nodeSelector": selector("Selects the nodes that may announce the addresses."),
+        "announce": text("Link (default): one node answers ARP and NDP for each address. BGP: nodes advertise routes to their BGPPeers."),
+        "communities": texts("BGP communities of the routes, such as 64512:100 or no-export."),
+        "apiAddress": text("An address in the pool that serves the cluster's API on port 6443."),
     });
     let status = json!({
-        "size": number("int64", "How many addresses it has."),
-        "used": number("int64", "How many of them are given. Each is an Announcement."),
+        "size": number("int64", "Number of addresses in the pool."),
+        "used": number("int64", "Number of assigned addresses. Each has an Announcement."),
     });
     [
-        ("AddressPool", kind("AddressPool", about, "what Services ask for it by", parts)),
-        ("AddressPoolSpec", object("AddressPoolSpec says which addresses, and for whom.", &spec)),
-        ("AddressPoolStatus", object("AddressPoolStatus says how many are used.", &status)),
+        ("AddressPool", kind("AddressPool", about, "used by Services to request the pool", parts)),
+        (
+            "AddressPoolSpec",
+            object(
+                "AddressPoolSpec lists the addresses and selects the Services that may use them.",
+                &spec,
+            ),
+        ),
+        ("AddressPoolStatus", object("AddressPoolStatus reports pool usage.", &status)),
     ]
 }
 
 fn announcement() -> [(&'static str, Value); 3] {
-    let about = "Announcement is an address of a pool that is given: whose it is, and which nodes draw its packets. The cluster writes it.";
+    let about = "Announcement records an address assigned from an AddressPool, its owner, and the nodes that announce it. The \
+     cluster manages it.";
     let announcement = json!({
         "apiVersion": text("The version of this representation: podium.dev/v1."),
         "kind": text("The kind of this object: Announcement."),
         "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is the address."},
-        "spec": own("AnnouncementSpec", "Whose it is, and who announces it."),
+        "spec": own("AnnouncementSpec", "Owner of the address, and the announcing nodes."),
     });
     let spec = json!({
-        "pool": text("The AddressPool that it is of."),
-        "service": own("AnnouncedService", "Who has it. Without this it is the API's."),
-        "announce": text("Link or BGP, as the pool says."),
-        "communities": texts("As the pool says."),
-        "nodes": texts("Who announces it; on a link, one at most."),
+        "pool": text("AddressPool that the address belongs to."),
+        "service": own("AnnouncedService", "Service that owns the address. If unset, the address serves the API."),
+        "announce": text("Link or BGP, copied from the pool."),
+        "communities": texts("BGP communities, copied from the pool."),
+        "nodes": texts("Nodes that announce the address; at most one in Link mode."),
     });
     let service = json!({
-        "namespace": text("Its namespace."),
-        "name": text("Its name."),
-        "uid": text("Its uid: another Service of the same name does not inherit the address."),
+        "namespace": text("Namespace of the Service."),
+        "name": text("Name of the Service."),
+        "uid": text("UID of the Service. A new Service with the same name does not inherit the address."),
     });
     [
         ("Announcement", object(about, &announcement)),
-        ("AnnouncementSpec", object("AnnouncementSpec says whose an address is.", &spec)),
+        ("AnnouncementSpec", object("AnnouncementSpec identifies the owner of an address.", &spec)),
         ("AnnouncedService", object("AnnouncedService is a Service with an address.", &service)),
     ]
 }
 
 fn peer() -> [(&'static str, Value); 4] {
-    let about =
-        "BGPPeer is a router that nodes tell the addresses of pools. They take no routes from it.";
-    let parts = ["Where it is, and who speaks to it.", "How the sessions are. Read-only."];
+    let about = "BGPPeer is a router to which nodes advertise AddressPool addresses. Nodes import no routes from it.";
+    let parts = ["Router address, and the nodes that peer with it.", "Session states. Read-only."];
     let spec = json!({
-        "address": text("Its address. It is told the addresses of the same family."),
+        "address": text("IP address of the router. Only addresses of the same family are advertised to it."),
         "port": number("int32", "Default: 179."),
-        "peerASN": number("int64", "The number of its autonomous system."),
-        "localASN": number("int64", "That of the nodes."),
-        "holdSeconds": number("int32", "For so long the router keeps the routes of a node that has died. At least 3; default: 9."),
-        "nodeSelector": selector("Only these nodes speak to it."),
+        "peerASN": number("int64", "Autonomous system number of the router."),
+        "localASN": number("int64", "Autonomous system number of the nodes."),
+        "holdSeconds": number("int32", "BGP hold time: how long the router keeps the routes of a failed node. At least 3; default: 9."),
+        "nodeSelector": selector("Selects the nodes that peer with the router."),
     });
     let status =
-        json!({"sessions": list(&own("BGPSession", "One session."), "One for each node.")});
+        json!({"sessions": list(&own("BGPSession", "One session."), "One session per node.")});
     let session = json!({
-        "node": text("Whose it is."),
-        "established": flag("Whether routes are told."),
-        "message": text("Why not."),
+        "node": text("Name of the node."),
+        "established": flag("Whether the session is established and routes are advertised."),
+        "message": text("Reason why the session is not established."),
     });
     [
-        ("BGPPeer", kind("BGPPeer", about, "free to choose", parts)),
-        ("BGPPeerSpec", object("BGPPeerSpec says where a router is.", &spec)),
-        ("BGPPeerStatus", object("BGPPeerStatus says how the sessions are.", &status)),
-        ("BGPSession", object("BGPSession is how one node stands with a router.", &session)),
+        ("BGPPeer", kind("BGPPeer", about, "arbitrary", parts)),
+        ("BGPPeerSpec", object("BGPPeerSpec holds the peering settings for a router.", &spec)),
+        ("BGPPeerStatus", object("BGPPeerStatus reports the states of the BGP sessions.", &status)),
+        (
+            "BGPSession",
+            object("BGPSession is the state of one node's session with a router.", &session),
+        ),
     ]
 }

@@ -1,98 +1,111 @@
-//! The schema of volumes that are mirrored on several nodes.
+//! OpenAPI schema of ReplicatedVolume, a volume mirrored across nodes.
 
 use serde_json::{Value, json};
 
 use super::{TIME, flag, kind, list, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
     let volume = kind(
         "ReplicatedVolume",
-        "ReplicatedVolume is a volume of the class replicated: which nodes have copies, which of them are in sync, and who writes. The cluster makes it.",
+        "ReplicatedVolume tracks a volume of the StorageClass replicated: the nodes with replicas, which replicas \
+         are in sync, and the primary. The cluster creates it.",
         "the handle of the volume",
-        ["What the nodes are to keep.", "The record that they keep of it. Read-only."],
+        ["Desired replicas.", "Replication state recorded by the nodes. Read-only."],
     );
     [("ReplicatedVolume", volume)].into_iter().chain(order()).chain(record())
 }
 
 fn order() -> [(&'static str, Value); 4] {
     let spec = json!({
-        "bytes": number("int64", "How large it is to be, at least."),
-        "block": flag("Whether it is a device without a file system."),
-        "replicas": number("int32", "How many copies it should have."),
-        "copies": list(&own("CopyOrder", "One copy."), "Who has them; one at most on a node."),
-        "lastCopy": number("int32", "The highest id that a copy has ever had."),
-        "source": text("The Allotment that it begins as a copy of, on the node of copy 1."),
-        "claim": text("The claim for which it was made: namespace/name."),
-        "madeFor": text("The uid of that claim, for as long as it is of use to nobody else."),
-        "snapshot": own("SnapshotOrder", "The snapshot that is to be taken now."),
-        "acceptedLoss": own("AcceptedLoss", "An administrator's word that a stale copy is to be the volume."),
-        "erase": flag("The order to erase all copies. It is never taken back."),
+        "bytes": number("int64", "Minimum size in bytes."),
+        "block": flag("Whether the volume is a raw block device without a file system."),
+        "replicas": number("int32", "Desired number of replicas."),
+        "copies": list(&own("CopyOrder", "One replica."), "Replica placement; at most one per node."),
+        "lastCopy": number("int32", "Highest replica ID ever assigned."),
+        "source": text("Allotment to clone, on the node of replica 1."),
+        "claim": text("PVC for which the volume was created, as namespace/name."),
+        "madeFor": text("UID of that PVC, set while nothing else can use the volume."),
+        "snapshot": own("SnapshotOrder", "Currently requested snapshot."),
+        "acceptedLoss": own("AcceptedLoss", "An administrator's decision to continue from a stale replica."),
+        "erase": flag("Requests erasure of all replicas. Irreversible."),
     });
     let copy = json!({
-        "id": number("int32", "Its number, which no other copy of the volume ever has."),
-        "nodeName": text("The node that has it."),
-        "disk": text("The disk of machine.disks that it must lie on."),
-        "erase": flag("The order to erase it. It is never taken back."),
+        "id": number("int32", "Replica ID, never reused within the volume."),
+        "nodeName": text("Node that stores the replica."),
+        "disk": text("Disk from machine.disks on which the replica must be placed."),
+        "erase": flag("Requests erasure of the replica. Irreversible."),
     });
     let snapshot = json!({
-        "name": text("The Allotment that gets it."),
-        "copy": number("int32", "Of which copy."),
+        "name": text("Allotment that receives the snapshot."),
+        "copy": number("int32", "ID of the replica to snapshot."),
     });
     let loss = json!({
-        "copy": number("int32", "The copy that the volume goes on from."),
-        "epoch": number("int64", "The epoch in which this was said; in any other it means nothing."),
+        "copy": number("int32", "ID of the replica from which the volume continues."),
+        "epoch": number("int64", "Epoch in which the loss was accepted. The decision is ignored in any other epoch."),
     });
     [
-        ("ReplicatedVolumeSpec", object("ReplicatedVolumeSpec says what is to be kept.", &spec)),
-        ("CopyOrder", object("CopyOrder is one copy, as it is ordered.", &copy)),
-        ("SnapshotOrder", object("SnapshotOrder is a snapshot to be taken.", &snapshot)),
-        ("AcceptedLoss", object("AcceptedLoss gives up what a stale copy lacks.", &loss)),
+        (
+            "ReplicatedVolumeSpec",
+            object("ReplicatedVolumeSpec is the desired state of a replicated volume.", &spec),
+        ),
+        ("CopyOrder", object("CopyOrder is the desired state of one replica.", &copy)),
+        ("SnapshotOrder", object("SnapshotOrder is a snapshot request.", &snapshot)),
+        (
+            "AcceptedLoss",
+            object(
+                "AcceptedLoss accepts the loss of the writes that a stale replica is missing.",
+                &loss,
+            ),
+        ),
     ]
 }
 
 fn record() -> [(&'static str, Value); 5] {
     let status = json!({
-        "epoch": number("int64", "How often a node has taken the volume."),
-        "writer": number("int32", "The copy whose node has it now."),
-        "open": flag("Whether the writer has fenced its predecessor, and may write."),
-        "serving": flag("Whether it has the volume for pods, not only to bring copies up to date."),
-        "inSync": list(&number("int32", "A copy."), "The copies that have all that was acknowledged."),
-        "bytes": number("int64", "How large the volume is."),
-        "copies": list(&own("CopyStatus", "One copy."), "How each copy stands."),
+        "epoch": number("int64", "Number of times that a node has become the primary."),
+        "writer": number("int32", "ID of the primary replica."),
+        "open": flag("Whether the primary has fenced its predecessor and may write."),
+        "serving": flag("Whether the primary serves pods, rather than only resynchronizing replicas."),
+        "inSync": list(&number("int32", "A copy."), "IDs of the replicas that have all acknowledged writes."),
+        "bytes": number("int64", "Actual size in bytes."),
+        "copies": list(&own("CopyStatus", "One replica."), "Status of each replica."),
     });
     let copy = json!({
-        "id": number("int32", "Its number."),
-        "phase": text("Of its file: Ready, Refused (it could not be made yet), Lost (it was made and is not there) or Erased."),
-        "bytes": number("int64", "How large a volume its file holds."),
-        "message": text("What fails on its node."),
-        "wanted": flag("Whether a pod of its node waits for it to be in sync."),
-        "boot": text("The boot of its node in which it was last offered."),
-        "offer": own("CopyOffer", "Where the writer reaches it."),
-        "snapshot": own("CopySnapshot", "How far it is with the snapshot that is ordered of it."),
-        "wasInSync": flag("Whether it has been in sync, and no loss was accepted since."),
-        "lag": own("CopyLag", "What it lacks."),
+        "id": number("int32", "Replica ID."),
+        "phase": text("State of the replica's file: Ready, Refused (creation has failed so far), Lost (created but now missing) or Erased."),
+        "bytes": number("int64", "Volume size that the replica's file can hold, in bytes."),
+        "message": text("Error on the replica's node."),
+        "wanted": flag("Whether a pod on the replica's node is waiting for it to be in sync."),
+        "boot": text("Boot of the node in which the replica was last exported."),
+        "offer": own("CopyOffer", "Export through which the primary reaches the replica."),
+        "snapshot": own("CopySnapshot", "Progress of the snapshot requested from this replica."),
+        "wasInSync": flag("Whether the replica has been in sync, with no data loss accepted since."),
+        "lag": own("CopyLag", "Replication lag."),
     });
     let offer = json!({
-        "name": text("What it is called; never the same twice."),
-        "address": text("The address of its node in the network of pods."),
+        "name": text("Name of the export, never reused."),
+        "address": text("Address of the replica's node in the pod network."),
     });
     let snapshot = json!({
-        "name": text("As in the order."),
+        "name": text("Name from the snapshot request."),
         "phase": text("Detached, Taken or Failed."),
-        "message": text("Why it has failed."),
+        "message": text("Cause of the failure."),
     });
     let lag = json!({
-        "since": {"$ref": TIME, "description": "When it was last in sync."},
-        "bytes": number("int64", "How much is to be copied to it, as a writer last said."),
-        "joining": flag("Whether the writer brings it up to date."),
-        "mixed": flag("Whether that was begun and not ended, so that it has old and new blocks."),
+        "since": {"$ref": TIME, "description": "When the replica was last in sync."},
+        "bytes": number("int64", "Bytes left to resynchronize, as last reported by a primary."),
+        "joining": flag("Whether the primary is resynchronizing the replica."),
+        "mixed": flag("Whether an unfinished resync has left the replica with both old and new blocks."),
     });
     [
-        ("ReplicatedVolumeStatus", object("ReplicatedVolumeStatus is the record.", &status)),
-        ("CopyStatus", object("CopyStatus is how one copy stands.", &copy)),
-        ("CopyOffer", object("CopyOffer is a copy's file on the network.", &offer)),
-        ("CopySnapshot", object("CopySnapshot is how far a snapshot is.", &snapshot)),
-        ("CopyLag", object("CopyLag is what a copy lacks.", &lag)),
+        (
+            "ReplicatedVolumeStatus",
+            object("ReplicatedVolumeStatus is the recorded replication state.", &status),
+        ),
+        ("CopyStatus", object("CopyStatus is the status of one replica.", &copy)),
+        ("CopyOffer", object("CopyOffer is the network export of a replica's file.", &offer)),
+        ("CopySnapshot", object("CopySnapshot is the progress of a snapshot.", &snapshot)),
+        ("CopyLag", object("CopyLag is the replication lag of a replica.", &lag)),
     ]
 }

@@ -1,50 +1,53 @@
-//! The schema of where logs and traces are sent.
+//! OpenAPI schema of TelemetryExport: destinations for logs and traces.
 
 use serde_json::{Value, json};
 
 use super::{METADATA, flag, list, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
     let export = json!({
         "apiVersion": text("The version of this representation: podium.dev/v1."),
         "kind": text("The kind of this object: TelemetryExport."),
         "metadata": {"$ref": METADATA, "description": "Standard object metadata."},
-        "spec": own("TelemetryExportSpec", "What is sent where."),
+        "spec": own("TelemetryExportSpec", "Export destinations and filters."),
     });
     let spec = json!({
-        "otlp": own("OtlpReceiver", "Logs and traces, by OTLP over HTTP."),
-        "syslog": own("SyslogReceiver", "Logs, as messages of RFC 5424."),
-        "excludeNamespaces": list(&json!({"type": "string"}), "The logs of pods in these are not sent."),
+        "otlp": own("OtlpReceiver", "Exports logs and traces with OTLP over HTTP."),
+        "syslog": own("SyslogReceiver", "Exports logs as RFC 5424 syslog messages."),
+        "excludeNamespaces": list(&json!({"type": "string"}), "Namespaces whose pod logs are not exported."),
     });
     let authorities = json!({
         "type": "string", "format": "byte",
-        "description": "Who vouches for its certificate, in PEM. Default: the machine's authorities.",
+        "description": "PEM CA bundle that verifies the receiver's certificate. Default: the machine's trusted CAs.",
     });
     let otlp = json!({
-        "endpoint": text("http:// or https://; /v1/logs and /v1/traces are put behind it. NAME.NAMESPACE.svc is a Service."),
+        "endpoint": text("Base URL (http:// or https://) to which /v1/logs and /v1/traces are appended. NAME.NAMESPACE.svc refers to a Service."),
         "caBundle": authorities,
         "headers": {
             "type": "object", "additionalProperties": {"type": "string"},
-            "description": "Of each request. Every node reads them, and whoever may read this object.",
+            "description": "HTTP headers for each request. They are visible to every node and to any user who can read this object.",
         },
-        "logs": flag("Whether it gets the logs of pods and machines. Default: true."),
-        "traces": own("OtlpTraces", "If this is there, it gets spans of requests to the API."),
+        "logs": flag("Whether to export pod and machine logs. Default: true."),
+        "traces": own("OtlpTraces", "If set, exports spans of API requests."),
     });
     let traces = json!({
-        "samplingRatePerMillion": number("int32", "How many of the requests without a traceparent are traced. Default: 0."),
+        "samplingRatePerMillion": number("int32", "Samples per million requests that have no traceparent header. Default: 0."),
     });
     let syslog = json!({
-        "endpoint": text("tcp://, tls:// or udp://, a host and a port. NAME.NAMESPACE.svc is a Service."),
+        "endpoint": text("URL with tcp://, tls:// or udp://, a host and a port. NAME.NAMESPACE.svc refers to a Service."),
         "caBundle": authorities,
     });
-    let about = "TelemetryExport says where every machine sends its log and those of its pods, and the API its traces. There is one, named cluster.";
+    let about = "TelemetryExport configures the export of machine logs, pod logs and API server traces. It is a singleton named cluster.";
     [
         ("TelemetryExport", object(about, &export)),
         ("TelemetryExportSpec", object("TelemetryExportSpec names the receivers.", &spec)),
-        ("OtlpReceiver", object("OtlpReceiver is a server that takes OTLP in JSON.", &otlp)),
-        ("OtlpTraces", object("OtlpTraces says which requests are traced.", &traces)),
-        ("SyslogReceiver", object("SyslogReceiver is a server that takes syslog.", &syslog)),
+        ("OtlpReceiver", object("OtlpReceiver is a server that accepts JSON-encoded OTLP.", &otlp)),
+        ("OtlpTraces", object("OtlpTraces configures trace sampling.", &traces)),
+        (
+            "SyslogReceiver",
+            object("SyslogReceiver is a server that accepts syslog messages.", &syslog),
+        ),
     ]
     .into_iter()
 }

@@ -1,32 +1,34 @@
-//! The schema of what is wrong.
+//! OpenAPI schema of Trouble, the diagnosis of an object.
 
 use serde_json::{Value, json};
 
 use super::{METADATA, TIME, number, object, own, text};
 
-/// By their short names.
+/// The schemas, by unqualified type name.
 pub(super) fn definitions() -> [(&'static str, Value); 2] {
     let trouble = object(
-        "Trouble says what is wrong with an object, why, and what to do next. None is stored; a list has all that is not fine, the worst first.",
+        "Trouble is the diagnosis of an object: its problem, the cause and the remedy. Troubles are computed on \
+         request. A list contains all current problems, most severe first.",
         &json!({
             "apiVersion": text("The version of this representation: podium.dev/v1."),
             "kind": text("The kind of this object: Trouble."),
-            "metadata": {"$ref": METADATA, "description": "The name is the kind of the object in lower case, a dot, and its name. What is of the whole cluster is in kube-system."},
-            "about": own("TroubleSubject", "The object."),
-            "severity": text("Critical: something does not serve. Warning: somebody has to act. Waiting: it goes on by itself. Or Fine."),
-            "reason": text("The cause in one word, which programs may rely on, such as ImageNotFound."),
-            "cause": text("What is wrong, in one sentence."),
-            "next": text("What to do."),
-            "since": {"$ref": TIME, "description": "When it began."},
-            "affected": number("int32", "How many pods or machines have it."),
+            "metadata": {"$ref": METADATA, "description": "The name is the object's lower-case kind, a dot and the object's name. Diagnoses of cluster-scoped \
+             objects are in kube-system."},
+            "about": own("TroubleSubject", "The diagnosed object."),
+            "severity": text("Critical (something is unavailable), Warning (action is required), Waiting (resolves by itself) or Fine."),
+            "reason": text("Stable, machine-readable cause, such as ImageNotFound."),
+            "cause": text("One-sentence description of the problem."),
+            "next": text("Suggested remedy."),
+            "since": {"$ref": TIME, "description": "When the problem began."},
+            "affected": number("int32", "Number of affected pods or machines."),
         }),
     );
     let subject = object(
         "TroubleSubject is the object that a Trouble is about.",
         &json!({
-            "kind": text("Its kind, such as Deployment."),
-            "namespace": text("Its namespace; empty for what is of the whole cluster."),
-            "name": text("Its name."),
+            "kind": text("Kind of the object, such as Deployment."),
+            "namespace": text("Namespace of the object; empty if it is cluster-scoped."),
+            "name": text("Name of the object."),
         }),
     );
     [("Trouble", trouble), ("TroubleSubject", subject)]

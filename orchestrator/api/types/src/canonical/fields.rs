@@ -1,9 +1,9 @@
-//! The fields of an object as texts, for who wants a few of them and would not read the others.
+//! Extraction of raw field values from a JSON object without parsing the other fields.
 //!
-//! `serde_json` has this, and with it a name of a field that makes it read any text as JSON, without its limit on depth. So no crate of
-//! ours may turn its feature `raw_value` on.
+//! `serde_json` offers this through its `raw_value` feature, but that adds a magic field name that parses any string as JSON and bypasses
+//! the depth limit. No Podium crate may enable the feature.
 
-/// Name and value of each field, as they are written. The text is compact JSON; it has no fields if it is no object.
+/// Iterates over the raw name and value of each field in compact JSON. Yields nothing if the input is not an object.
 pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = object.strip_prefix('{').unwrap_or_default();
     std::iter::from_fn(move || {
@@ -15,7 +15,7 @@ pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The values of some fields, in one go; none for those that are absent or null.
+/// Extracts several raw field values in one pass. Absent and null fields are `None`.
 #[must_use]
 pub fn pick<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [Option<&'a str>; N] {
     let mut values = [None; N];
@@ -27,7 +27,7 @@ pub fn pick<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [Option<&'
     values
 }
 
-/// Of the name or the value with which a text begins.
+/// Returns the length of the field name or value at the start of `text`.
 fn length(text: &str) -> Option<usize> {
     let (mut bytes, mut depth) = (text.bytes().enumerate(), 0_usize);
     loop {
@@ -54,7 +54,7 @@ mod tests {
     use super::pick;
 
     #[test]
-    fn fields_are_found_whatever_is_in_those_before_them() {
+    fn field_lookup_skips_nested_and_escaped_content() {
         let object = json!({"a": "\",\"c\":{é\\", "b": [{"c": 1}, "]"], "c": {"d": []}, "e": null, "f": 1.5});
         let text = object.to_string();
         let found = pick(&text, ["f", "c", "d", "e"]);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_of_a_field_means_anything_to_the_parser() {
+    fn serde_json_raw_value_feature_is_disabled() {
         let object = json!({"$serde_json::private::RawValue": "[1]"});
         assert_eq!(serde_json::from_str::<Value>(&object.to_string()).ok(), Some(object));
     }

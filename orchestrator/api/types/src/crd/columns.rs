@@ -1,4 +1,4 @@
-//! The columns of a custom kind: its name, and `additionalPrinterColumns`; without any of those, its age.
+//! Table columns of a custom resource: the name plus `additionalPrinterColumns`, or the name and age if there are none.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -12,11 +12,11 @@ pub(crate) const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "st
 pub(crate) const FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
-/// A path that cannot be read leads nowhere: Kubernetes takes such definitions, too.
+/// A column with an unparsable JSONPath stays empty, because Kubernetes also accepts such CRDs.
 pub(super) struct Columns(Vec<(Column, Option<JsonPath>)>);
 
 impl Columns {
-    /// Of an entry of `spec.versions`.
+    /// Builds the columns for an entry of `spec.versions`.
     pub(super) fn of(version: &Value) -> Self {
         let mut all: Vec<_> = items(version, "additionalPrinterColumns").iter().map(one).collect();
         if all.is_empty() {
@@ -30,7 +30,7 @@ impl Columns {
         [NAME].into_iter().chain(self.0.iter().map(|(column, _)| column.clone())).collect()
     }
 
-    /// Null where an object has nothing, or something of another type.
+    /// A cell is null if the value is missing or has the wrong type.
     pub(super) fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let cells = self.0.iter().map(|(column, path)| {
             let found = path.as_ref().and_then(|path| path.first(object));

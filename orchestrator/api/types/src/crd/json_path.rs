@@ -1,17 +1,17 @@
-//! JSONPath as columns use it: the first value that a path leads to.
+//! JSONPath evaluator for CRD printer columns. Returns only the first match.
 //!
-//! `.a.b`, `.a\.b`, `['a']`, `.*`, `..a`, `[0]`, `[-1]`, `[1:3]`, `[0,2]`, `[*]`, `[?(@.a)]`, and `[?(@.a == "b")]` with the six
-//! comparisons.
+//! Supports `.a.b`, `.a\.b`, `['a']`, `.*`, `..a`, `[0]`, `[-1]`, `[1:3]`, `[0,2]`, `[*]`, `[?(@.a)]`, and `[?(@.a == "b")]` with the six
+//! comparison operators.
 
 use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// No path that people write has more; each is a level of recursion.
+/// Each step is a level of recursion. Real paths are shorter than this.
 const STEPS_MAX: usize = 32;
-/// So many values are looked at for one cell. Paths with several `..` would look at each again and again.
+/// Maximum values visited per cell. A path with several `..` would visit each value many times.
 const VISITS_MAX: usize = 100_000;
-/// Each with the orders for which it holds; those that begin with another come first.
+/// Each operator with the orderings that satisfy it. Longer operators precede their prefixes.
 const COMPARISONS: [(&str, &[Ordering]); 6] = [
     ("==", &[Ordering::Equal]),
     ("!=", &[Ordering::Less, Ordering::Greater]),
@@ -29,17 +29,17 @@ enum Step {
     Field(String),
     /// Each item, or each value of a map.
     Each,
-    /// The value itself, and all in it.
+    /// Recursive descent: the value and all its descendants.
     Anywhere,
     Index(i64),
     Slice(i64, Option<i64>),
     Union(Vec<Step>),
-    /// The items that have something at a path, which compares so with a value.
+    /// Selects the items that have a value at a path and satisfy the optional comparison.
     Filter(JsonPath, Option<(&'static [Ordering], Value)>),
 }
 
 impl JsonPath {
-    /// `None` if it is none.
+    /// Returns `None` if the path is invalid.
     pub(super) fn parse(mut rest: &str) -> Option<Self> {
         let mut steps = Vec::new();
         while !rest.is_empty() && steps.len() < STEPS_MAX {
@@ -68,7 +68,7 @@ impl JsonPath {
     }
 }
 
-/// What stands before and behind the first such mark that is not in quotes.
+/// Splits at the first unquoted occurrence of `mark`.
 fn split<'a>(text: &'a str, mark: &str) -> Option<(&'a str, &'a str)> {
     let mut quote = None;
     for (at, letter) in text.char_indices() {
@@ -123,7 +123,7 @@ fn choice(text: &str) -> Option<Step> {
     }
 }
 
-/// A filter ends at the first `)]`, so none stands in another.
+/// A filter ends at the first `)]`, so filters cannot be nested.
 fn filter(condition: &str) -> Option<Step> {
     let path = |text: &str| JsonPath::parse(text.trim().strip_prefix('@')?);
     let found =
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_leads_to_its_first_value() {
+    fn json_path_returns_the_first_match() {
         for (path, expected) in [
             (r".labels.a\.b/c", json!("d")),
             (".labels['a.b/c']", json!("d")),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_would_search_for_ever_finds_nothing() {
+    fn json_path_over_the_visit_limit_finds_nothing() {
         let deep = (0..60).fold(json!(1), |inner, _| json!({"a": inner}));
         let path = JsonPath::parse(&format!("{}.b", "..a".repeat(15))).expect("a path");
         assert_eq!(path.first(&deep), None);
@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_path_makes_it_panic(path in r#"(\.list|\[\?\(@|\)\]|[.\[\]*:,'"\\ä=<1-]){0,12}"#) {
+        fn json_path_never_panics(path in r#"(\.list|\[\?\(@|\)\]|[.\[\]*:,'"\\ä=<1-]){0,12}"#) {
             let _ = JsonPath::parse(&path).map(|path| path.first(&object()).cloned());
         }
     }

@@ -1,26 +1,27 @@
-//! How a definition stands among those of its group: which of the names that it asks for it has, and whether it is served.
+//! CRD name conflict resolution and the NamesAccepted and Established conditions (the counterpart of Kubernetes' naming and establishing
+//! controllers).
 //!
-//! Who has a name keeps it. A definition is served from when it has had all that it asks for, by the names that it has, and goes on
-//! being served if it asks for one later that is taken.
+//! A CRD keeps the names that it has been granted. It is established once all its requested names have been accepted, and stays served
+//! under its accepted names even if it later requests one that is taken.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::GroupResource;
 
-/// Keeps a deleted definition until its objects are gone.
+/// Blocks the deletion of a CRD until its custom resources are gone.
 pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 const NAMES_ACCEPTED: &str = "NamesAccepted";
 const ESTABLISHED: &str = "Established";
 const TERMINATING: &str = "Terminating";
 
-/// A definition without its schemas, which are nearly all of it.
+/// A CRD without its schemas, which make up most of its size.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct CrdSummary {
     spec: Spec,
-    /// How it says that it stands.
+    /// The stored status.
     pub status: CrdStatus,
 }
 
@@ -31,17 +32,17 @@ struct Spec {
     names: Names,
 }
 
-/// The part of a definition's status that the cluster decides.
+/// The part of a CRD's status that the cluster manages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CrdStatus {
-    /// The names that it has.
+    /// The names granted to the CRD.
     pub accepted_names: Names,
-    /// Also those that others have written.
+    /// All conditions, including those set by other clients.
     pub conditions: Vec<Value>,
 }
 
-/// What objects of a custom kind are called.
+/// The names of a custom resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Names {
@@ -68,31 +69,31 @@ impl Names {
 }
 
 impl CrdSummary {
-    /// Of a definition that was validated.
+    /// Reads a validated CRD.
     #[must_use]
     pub fn read(definition: &Value) -> Self {
         Self::deserialize(definition).unwrap_or_default()
     }
 
-    /// Under which names its objects are stored.
+    /// The group and resource under which the custom resources are stored.
     #[must_use]
     pub fn resource(&self) -> GroupResource {
         GroupResource::named(&self.spec.group, &self.spec.names.plural)
     }
 
-    /// Whether its objects are served.
+    /// Whether the custom resource is served.
     #[must_use]
     pub fn is_established(&self) -> bool {
         self.status.conditions.iter().any(|it| it["type"] == ESTABLISHED && it["status"] == "True")
     }
 
-    /// Whether both could ask for the same name.
+    /// Whether the two CRDs' names could conflict.
     #[must_use]
     pub fn competes_with(&self, other: &Self) -> bool {
         self.spec.group == other.spec.group && self.spec.names.plural != other.spec.names.plural
     }
 
-    /// How it stands among all definitions at this time; it may be one of them.
+    /// Computes this CRD's status at `time`, given all CRDs. `all` may include this one.
     #[must_use]
     pub fn among<'a>(&self, all: impl Iterator<Item = &'a Self>, time: &str) -> CrdStatus {
         let others = all.filter(|other| self.competes_with(other));
@@ -112,7 +113,7 @@ impl CrdSummary {
         standing
     }
 
-    /// The names that it gets, and the reason and the words for the last one that it does not.
+    /// Returns the accepted names, and the reason and message of the last conflict.
     fn names_beside(&self, others: &[&Names]) -> (Names, Option<(&'static str, String)>) {
         let (wanted, own) = (&self.spec.names, &self.status.accepted_names);
         let (mut names, mut conflict) = (own.clone(), None);
@@ -145,7 +146,7 @@ impl CrdSummary {
 }
 
 impl CrdStatus {
-    /// Says that it is deleted, and what it waits for.
+    /// Sets the Terminating condition, with a message about what the deletion is waiting for.
     pub fn end(&mut self, message: &str, time: &str) {
         self.say(TERMINATING, (true, "InstanceDeletionInProgress", message), time);
     }

@@ -1,4 +1,4 @@
-//! What the values of a custom kind mean: all that its schema says.
+//! Schema-driven defaulting and validation of custom resources.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -20,7 +20,7 @@ pub(super) struct CustomResourceRules {
 }
 
 impl CustomResourceRules {
-    /// Of an entry of `spec.versions` with this schema.
+    /// Builds the rules for an entry of `spec.versions` with this schema.
     pub(super) fn new(schema: Schema, version: &Value) -> Self {
         let has_status = version["subresources"]["status"].is_object();
         Self { schema, has_status, scale: Scale::of(version), columns: Columns::of(version) }
@@ -34,20 +34,20 @@ impl Rules for CustomResourceRules {
         }
     }
 
-    /// The first status is its default, if it has one.
+    /// Resets the initial status to the schema's default, if any.
     fn prepare_create(&self, object: &mut Value) {
         if self.has_status && map_of(object).remove("status").is_some() {
             self.set_defaults(object);
         }
     }
 
-    /// Who writes a status writes no metadata.
+    /// A status update cannot change metadata.
     fn prepare_part(&self, _: &str, new: &mut Value, old: &Value) {
         let annotations = at(old, &["metadata"]).get("annotations").cloned();
         object::set_metadata(new, "annotations", annotations);
     }
 
-    /// Nobody knows where the spec of such a kind is: all counts but metadata.
+    /// A custom resource need not have a spec, so any change outside metadata counts.
     fn needs_action(&self, new: &Value, old: &Value) -> bool {
         let names = [new, old].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
         names.filter(|name| !HEAD.contains(&name.as_str())).any(|it| new.get(it) != old.get(it))

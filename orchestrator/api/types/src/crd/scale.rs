@@ -1,18 +1,18 @@
-//! Where the objects of a custom kind have their replicas.
+//! The scale subresource of custom resources.
 
 use serde_json::Value;
 
 use crate::object::map_of;
 use crate::validation::{Path, Report, text};
 
-/// The paths of `subresources.scale`: names of fields, each behind a dot.
+/// The dotted field paths in `subresources.scale`.
 #[derive(Debug, Clone)]
 pub struct Scale {
-    /// How many there shall be: `.spec.replicas`.
+    /// Path of the desired replica count, such as `.spec.replicas`.
     pub wanted_path: String,
-    /// How many there are.
+    /// Path of the observed replica count.
     pub present_path: String,
-    /// The label selector of the pods, as text; empty if objects have none.
+    /// Path of the serialized pod label selector, or empty if there is none.
     pub selector_path: String,
 }
 
@@ -27,21 +27,21 @@ impl Scale {
         })
     }
 
-    /// What an object has at one of the paths; null if nothing.
+    /// Returns the value at one of the paths, or null.
     #[must_use]
     pub fn read<'a>(object: &'a Value, path: &str) -> &'a Value {
         let Some(path) = path.strip_prefix('.') else { return &Value::Null };
         path.split('.').fold(object, |place, name| &place[name])
     }
 
-    /// Makes an object ask for so many replicas.
+    /// Sets the object's desired replica count.
     pub fn ask(&self, object: &mut Value, replicas: Value) {
         let names = self.wanted_path.split('.').skip(1);
         *names.fold(object, |place, name| map_of(place).entry(name).or_insert(Value::Null)) =
             replicas;
     }
 
-    /// Whatever the schema says, a Scale has to be made of what stands at the paths. Of a status that is written, only that counts.
+    /// Checks that the values at the paths form a valid Scale, regardless of the schema. A status update checks only the status paths.
     pub(super) fn validate(&self, report: &mut Report, object: &Value, only_status: bool) {
         for path in [&self.wanted_path, &self.present_path, &self.selector_path] {
             let value = Self::read(object, path);

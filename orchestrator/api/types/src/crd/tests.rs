@@ -1,4 +1,4 @@
-//! Objects of custom kinds on their way to the store.
+//! Tests of pruning, defaulting and validation of custom resources.
 
 mod properties;
 mod values;
@@ -12,7 +12,7 @@ use crate::selector::FieldSelector;
 use crate::validation::{self, Cause};
 use crate::{object, strategy};
 
-/// A definition of Widgets whose `spec` has this schema, with a status that is written apart.
+/// A Widget CRD with this `spec` schema and a status subresource.
 pub(crate) fn crd(spec: Value) -> Value {
     let status =
         json!({"type": "object", "properties": {"ready": {"type": "integer", "maximum": 9}}});
@@ -41,7 +41,7 @@ fn widget(spec: Value) -> Value {
     Value::from_iter([("metadata", json!({"name": "w"})), ("spec", spec)])
 }
 
-/// Pruned, and with its defaults.
+/// Prunes an object and applies its defaults.
 fn read(definition: &ResourceDefinition, object: Value) -> Value {
     let kind = &definition.forms[0].kind;
     let mut object = check(kind, object, FieldValidation::Ignore).expect("an object").object;
@@ -54,7 +54,7 @@ fn fields(properties: Value) -> Value {
 }
 
 #[test]
-fn what_the_schema_does_not_know_is_pruned_and_told() {
+fn unknown_fields_are_pruned_and_reported() {
     let known = fields(json!({"a": {"type": "number"}}));
     let widgets = widgets(fields(json!({
         "list": {"type": "array", "items": known},
@@ -95,7 +95,7 @@ fn what_the_schema_does_not_know_is_pruned_and_told() {
 }
 
 #[test]
-fn nulls_go_or_get_defaults_unless_they_are_allowed() {
+fn nulls_are_dropped_or_defaulted_unless_nullable() {
     let number = json!({"type": "integer", "default": 1});
     let widgets = widgets(fields(json!({
         "absent": number, "null": number, "given": number,
@@ -112,7 +112,7 @@ fn nulls_go_or_get_defaults_unless_they_are_allowed() {
 }
 
 #[test]
-fn defaults_do_not_take_all_memory() {
+fn defaulting_has_a_memory_limit() {
     let item = fields(json!({"a": {"type": "string", "default": "x".repeat(100_000)}}));
     let widgets = widgets(json!({"type": "array", "items": item}));
     let object = read(&widgets, widget(vec![json!({}); 10_000].into()));
@@ -123,7 +123,7 @@ fn defaults_do_not_take_all_memory() {
 }
 
 #[test]
-fn a_status_is_written_and_validated_apart_and_all_else_counts_as_a_generation() {
+fn status_is_updated_separately_and_other_changes_bump_generation() {
     let widgets = widgets(fields(json!({"list": {"type": "array", "items": {"type": "string"}}})));
     let mut old = widget(json!({}));
     old["status"] = json!({"ready": 1});
@@ -149,7 +149,7 @@ fn a_status_is_written_and_validated_apart_and_all_else_counts_as_a_generation()
 }
 
 #[test]
-fn what_is_kept_though_unknown_has_owners() {
+fn preserved_unknown_fields_have_field_managers() {
     let set =
         json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}});
     let widgets = widgets(
@@ -168,7 +168,7 @@ fn what_is_kept_though_unknown_has_owners() {
 }
 
 #[test]
-fn columns_and_selectors_read_what_their_paths_lead_to() {
+fn printer_columns_and_selectable_fields_follow_their_paths() {
     let mut crd = crd(json!({"type": "object"}));
     let column = |kind: &str, path: &str| json!({"name": kind, "type": kind, "jsonPath": path});
     let version = &mut crd["spec"]["versions"][0];
@@ -190,7 +190,7 @@ fn columns_and_selectors_read_what_their_paths_lead_to() {
 }
 
 #[test]
-fn each_version_says_what_its_definition_says_of_it() {
+fn version_settings_match_the_crd() {
     let rule = json!([{"rule": "self > 1", "messageExpression": "'small'"}]);
     let mut crd = crd(fields(json!({
         "description": {"type": "integer", "description": "prose", "x-kubernetes-validations": rule},

@@ -14,7 +14,7 @@ fn defaulted(kind: &Resource, mut object: Value) -> Value {
 }
 
 #[test]
-fn a_bare_pod_gets_what_the_real_server_gives_it() {
+fn minimal_pod_gets_the_same_defaults_as_in_kubernetes() {
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "nginx", "ports": [{"containerPort": 80}],
         "resources": {"limits": {"cpu": "0.5", "memory": "1Gi"}, "requests": {"cpu": "100m"}},
         "livenessProbe": {"httpGet": {"port": 80}}}], "serviceAccountName": "s"}});
@@ -40,7 +40,7 @@ fn a_bare_pod_gets_what_the_real_server_gives_it() {
 }
 
 #[test]
-fn the_pull_policy_follows_the_tag() {
+fn image_pull_policy_defaults_by_tag() {
     let cases = [
         ("nginx", "Always"),
         ("nginx:latest", "Always"),
@@ -58,7 +58,7 @@ fn the_pull_policy_follows_the_tag() {
 }
 
 #[test]
-fn volumes_without_a_source_are_empty_folders_and_files_are_readable() {
+fn volumes_default_to_empty_dir_and_readable_file_modes() {
     let pod = defaulted(
         of("Pod"),
         json!({"spec": {"containers": [], "volumes": [
@@ -77,7 +77,7 @@ fn volumes_without_a_source_are_empty_folders_and_files_are_readable() {
 }
 
 #[test]
-fn pods_on_the_host_network_take_their_ports_there() {
+fn host_network_pod_defaults_host_ports() {
     let pod = defaulted(
         of("Pod"),
         json!({"spec": {"hostNetwork": true, "containers": [{"name": "c", "image": "a:1", "ports": [{"containerPort": 80}]}]}}),
@@ -89,7 +89,7 @@ fn pods_on_the_host_network_take_their_ports_there() {
 }
 
 #[test]
-fn references_to_fields_and_resources_are_complete() {
+fn field_and_resource_refs_get_defaults() {
     let env = json!([{"name": "A", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}, {"name": "B", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]);
     let pod = defaulted(
         of("Pod"),
@@ -105,7 +105,7 @@ fn references_to_fields_and_resources_are_complete() {
 }
 
 #[test]
-fn a_deployment_rolls_a_quarter_at_a_time_and_its_template_gets_no_pod_defaults() {
+fn deployment_defaults_strategy_but_not_pod_only_fields() {
     let deployment = defaulted(
         of("Deployment"),
         json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "a:1", "resources": {"limits": {"cpu": "1"}}}]}}}}),
@@ -127,7 +127,7 @@ fn a_deployment_rolls_a_quarter_at_a_time_and_its_template_gets_no_pod_defaults(
 }
 
 #[test]
-fn services_of_each_type_get_their_policies() {
+fn service_policies_default_by_type() {
     let service = |spec: Value| defaulted(of("Service"), json!({"spec": spec}))["spec"].clone();
     assert_eq!(
         service(
@@ -148,7 +148,7 @@ fn services_of_each_type_get_their_policies() {
 }
 
 #[test]
-fn string_data_of_a_secret_becomes_data() {
+fn secret_string_data_is_merged_into_data() {
     let secret = defaulted(
         of("Secret"),
         json!({"stringData": {"a": "x"}, "data": {"a": "AAAA", "b": "AAAA"}}),
@@ -157,7 +157,7 @@ fn string_data_of_a_secret_becomes_data() {
 }
 
 #[test]
-fn a_namespace_is_labelled_with_its_name() {
+fn namespace_gets_its_name_label() {
     let namespace = defaulted(of("Namespace"), json!({"metadata": {"name": "a"}}));
     assert_eq!(
         namespace,

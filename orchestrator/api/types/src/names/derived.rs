@@ -1,17 +1,17 @@
-//! Names of objects that controllers create.
+//! Deterministic names for objects that controllers create.
 //!
-//! A name is a function of the decision that it comes from. Making the same decision twice, on a world that does not yet
-//! hold the first one's result, asks for the same name twice, and the API refuses the second.
+//! A name is a hash of the inputs to the controller's decision, which makes creation idempotent. If a controller repeats a decision on a
+//! stale cache, it requests the same name again and the API server rejects the duplicate.
 
 use sha2::{Digest as _, Sha256};
 
-/// The letters Kubernetes makes suffixes of: no vowels, so no words; nothing that looks like something else.
+/// Kubernetes' suffix alphabet. It has no vowels, to avoid words, and no look-alike characters.
 const LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// The longest name of an object that becomes a host name or a label.
 const LONGEST: usize = 63;
 
-/// A hash of the parts, as letters of a name. Parts are kept apart: `["a", "bc"]` and `["ab", "c"]` differ.
+/// Hashes the parts into name characters. Boundaries matter: `["a", "bc"]` and `["ab", "c"]` differ.
 #[must_use]
 pub fn digest(parts: &[&str]) -> String {
     let mut hash = Sha256::new();
@@ -25,7 +25,7 @@ pub fn digest(parts: &[&str]) -> String {
         .collect()
 }
 
-/// `base`, cut so that the whole is at most 63 bytes, then `separator`, then the first `length` letters of `digest`.
+/// Joins `base`, `separator` and the first `length` characters of `digest`, truncating `base` so that the result fits in 63 bytes.
 #[must_use]
 pub fn join(base: &str, separator: char, digest: &str, length: usize) -> String {
     let suffix: String = digest.chars().take(length).collect();
@@ -40,13 +40,13 @@ mod tests {
     use super::{digest, join};
 
     #[test]
-    fn parts_are_kept_apart() {
+    fn digest_depends_on_part_boundaries() {
         assert_ne!(digest(&["a", "bc"]), digest(&["ab", "c"]));
         assert_eq!(digest(&["a", "bc"]), digest(&["a", "bc"]));
     }
 
     #[test]
-    fn long_names_are_cut_before_the_suffix() {
+    fn long_names_are_truncated_before_the_suffix() {
         let name = join(&"a".repeat(100), '-', &digest(&["x"]), 5);
         assert_eq!(name.len(), 63);
         assert!(name.ends_with(&digest(&["x"])[..5]));

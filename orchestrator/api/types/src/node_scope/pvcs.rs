@@ -1,7 +1,7 @@
-//! What a node needs for the claims of its pods: each claim, its volume, that volume's attachment to the node, and the Secrets
-//! that the volume names for calls on a node. Those for its controller are not among them.
+//! The objects that a node needs for its pods' PVCs: each PVC, its PersistentVolume, the node's VolumeAttachment, and the Secrets for CSI
+//! node calls. Secrets for CSI controller calls are excluded.
 //!
-//! Whoever writes a claim may name any volume in it. So a volume comes with a claim only if it names that claim in turn.
+//! A PVC's author can put any volume name in it, so a volume is included only if it references the PVC in turn.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +11,24 @@ use crate::kinds::resources;
 use crate::object::{self, at, str_at};
 use crate::{GroupResource, ObjectKey, storage};
 
-/// The Secret for staging, as a field of a volume's source `csi`.
+/// The field of a volume's `csi` source that references the Secret for NodeStageVolume.
 pub const STAGE_SECRET: &str = "nodeStageSecretRef";
-/// That for publishing.
+/// The field that references the Secret for NodePublishVolume.
 pub const PUBLISH_SECRET: &str = "nodePublishSecretRef";
-/// That for growing.
+/// The field that references the Secret for NodeExpandVolume.
 pub const EXPAND_SECRET: &str = "nodeExpandSecretRef";
 
-/// Finds an object in some state.
+/// Looks up an object by key.
 pub type Lookup<'a> = &'a dyn Fn(&ObjectKey) -> Option<Value>;
 
-/// Whether objects of this resource can come with a claim.
+/// Whether objects of this resource can be reached through a PVC.
 #[must_use]
 pub fn may_bring(resource: &GroupResource) -> bool {
     [resources::PERSISTENT_VOLUMES, resources::VOLUME_ATTACHMENTS, resources::SECRETS]
         .contains(resource)
 }
 
-/// The claims of a pod.
+/// The keys of a pod's PVCs.
 #[must_use]
 pub fn of(pod: &Value) -> Vec<ObjectKey> {
     let namespace = object::namespace(pod);
@@ -36,13 +36,13 @@ pub fn of(pod: &Value) -> Vec<ObjectKey> {
     storage::claims_of(pod).into_iter().map(key).collect()
 }
 
-/// The claim that a volume is for, or is reserved for.
+/// The PVC that a volume is bound to or reserved for.
 #[must_use]
 pub fn holder(volume: &Value) -> Option<ObjectKey> {
     referred(resources::PERSISTENT_VOLUME_CLAIMS, at(volume, &["spec", "claimRef"]))
 }
 
-/// The volume that a claim has.
+/// The volume bound to a PVC.
 #[must_use]
 pub fn volume_of(claim: &Value, get: Lookup<'_>) -> Option<Value> {
     let name = str_at(claim, &["spec", "volumeName"]).filter(|name| !name.is_empty())?;
@@ -50,7 +50,7 @@ pub fn volume_of(claim: &Value, get: Lookup<'_>) -> Option<Value> {
     storage::is_bound_to(&volume, claim).then_some(volume)
 }
 
-/// The Secret that a volume names in one of the fields above.
+/// The Secret referenced by `field` of a volume's CSI source.
 #[must_use]
 pub fn secret_of(volume: &Value, field: &str) -> Option<ObjectKey> {
     referred(resources::SECRETS, at(volume, &["spec", "csi", field]))
@@ -64,7 +64,7 @@ pub fn attachment_of(volume: &Value, node: &str) -> Option<ObjectKey> {
     Some(ObjectKey::new(resources::VOLUME_ATTACHMENTS, "", name))
 }
 
-/// All that comes with a claim to a node. Not all of it need be there.
+/// The keys of all objects that a node needs for a PVC. Some may not exist.
 #[must_use]
 pub fn brought(claim: &ObjectKey, node: &str, get: Lookup<'_>) -> BTreeSet<ObjectKey> {
     let Some(volume) = get(claim).and_then(|claim| volume_of(&claim, get)) else {

@@ -1,4 +1,4 @@
-//! The schema of a custom kind as it is published: as it was given, with what every object has.
+//! OpenAPI publishing of CRD schemas: the schema as given, plus apiVersion, kind and metadata.
 
 use serde_json::{Map, Value, json};
 
@@ -6,7 +6,7 @@ use super::{METADATA, REFERENCE};
 use crate::object::child_mut;
 use crate::schema::structural::{EMBEDDED, INT_OR_STRING, PRESERVE, walk_mut};
 
-/// For OpenAPI v3.
+/// Builds the OpenAPI v3 schema.
 pub(super) fn newer(mut schema: Value) -> Value {
     let metadata = json!({"allOf": [{"$ref": format!("{REFERENCE}{METADATA}")}]});
     walk_mut(&mut schema, &mut |schema| {
@@ -20,7 +20,8 @@ pub(super) fn newer(mut schema: Value) -> Value {
     schema
 }
 
-/// For OpenAPI v2. Clients that check objects by it must refuse none that the server takes, so what it cannot say is left open.
+/// Builds the OpenAPI v2 schema. Anything that v2 cannot express is left unconstrained, so that client-side validation never rejects an
+/// object that the server accepts.
 pub(super) fn older(mut schema: Value) -> Value {
     if !schema.is_object() || schema[PRESERVE] == true {
         return json!({"type": "object"});
@@ -46,7 +47,7 @@ pub(super) fn older(mut schema: Value) -> Value {
     schema
 }
 
-/// Gives the whole object its first three fields, and those objects in it of which `has_fields` says so.
+/// Adds apiVersion, kind and metadata to the root, and to embedded resources for which `has_fields` is true.
 fn add_heads(schema: &mut Value, metadata: &Value, has_fields: fn(&Map<String, Value>) -> bool) {
     let mut is_root = true;
     walk_mut(schema, &mut |schema| {
@@ -57,7 +58,7 @@ fn add_heads(schema: &mut Value, metadata: &Value, has_fields: fn(&Map<String, V
             properties.insert("metadata".to_owned(), metadata);
             for (name, description) in [
                 ("apiVersion", "APIVersion defines the versioned schema of this representation."),
-                ("kind", "Kind is what this object is."),
+                ("kind", "The kind of this object."),
             ] {
                 properties
                     .insert(name.to_owned(), json!({"type": "string", "description": description}));

@@ -1,8 +1,8 @@
-//! Reading quantities.
+//! Parser for resource quantities.
 
 use super::{Format, LIMIT, Quantity, QuantityError};
 
-/// More digits than this in front of the point, counted in billionths, are above the limit whatever they are.
+/// A value with more integer digits than this, in billionths, always exceeds the limit.
 const MAXIMUM_EXPONENT: u32 = 36;
 
 pub(super) fn parse(text: &str) -> Result<Quantity, QuantityError> {
@@ -26,7 +26,7 @@ pub(super) fn parse(text: &str) -> Result<Quantity, QuantityError> {
     Ok(Quantity { nanos: if negative { -nanos } else { nanos }, format })
 }
 
-/// What a suffix multiplies by.
+/// The multiplier of a suffix.
 #[derive(Clone, Copy)]
 enum Scale {
     Ten(i32),
@@ -67,7 +67,7 @@ fn parse_suffix(suffix: &str) -> Result<(Format, Scale), QuantityError> {
     })
 }
 
-/// Billionths of `whole.fraction × scale`: rounded up, cut to the limit.
+/// Computes `whole.fraction × scale` in billionths, rounded up and clamped to the limit.
 fn magnitude(whole: &str, fraction: &str, scale: Scale) -> i128 {
     let fraction = fraction.trim_end_matches('0');
     let mut digits: Vec<u8> =

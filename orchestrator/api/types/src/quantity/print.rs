@@ -1,4 +1,4 @@
-//! Printing quantities in canonical form.
+//! Canonical formatting of resource quantities.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ impl fmt::Display for Quantity {
             return f.write_str("0");
         }
         match self.format {
-            // Below 1024, and with a fraction, binary quantities are written as decimal ones.
+            // Binary quantities that are below 1024 or have a fraction are printed as decimal.
             Format::BinarySi if self.is_whole() && self.nanos.abs() >= 1024 * NANO => {
                 let (number, steps) = reduce(self.nanos / NANO, 1024, BINARY.len() - 1);
                 write!(f, "{number}{}", BINARY[steps])
@@ -31,7 +31,7 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// Divides by `base` as long as nothing is left over, at most `limit` times.
+/// Divides by `base` while there is no remainder, at most `limit` times.
 fn reduce(mut number: i128, base: i128, limit: usize) -> (i128, usize) {
     let mut steps = 0;
     while steps < limit && number % base == 0 {

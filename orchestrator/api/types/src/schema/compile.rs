@@ -1,6 +1,6 @@
-//! From the OpenAPI schema of a custom kind to a field tree.
+//! Compilation of a CRD's OpenAPI schema into a field tree.
 //!
-//! The tree says who can own what of an object. What objects may hold is in [`super::structural`].
+//! The tree determines field ownership for server-side apply. Value constraints are in [`super::structural`].
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::kind::Name;
 
 pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The tree, and the shape of whole objects in it.
+/// Returns the field tree and the shape of the root object.
 pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, FieldType) {
     let mut types = Types::default();
     let root = types.object(definition, schema, true);
@@ -28,12 +28,12 @@ fn field(name: &str, shape: FieldType) -> Field {
 #[derive(Default)]
 struct Types {
     all: Vec<Type>,
-    /// Types of the built-in tree, by their places there.
+    /// Types copied from the built-in tree, keyed by their index there.
     borrowed: BTreeMap<usize, usize>,
 }
 
 impl Types {
-    /// The same shape with the types that it refers to in this tree.
+    /// Copies a built-in shape and the types that it references into this tree.
     fn borrow(&mut self, shape: &FieldType) -> FieldType {
         match shape {
             FieldType::List(items) => FieldType::List(Box::new(self.borrow(items))),
@@ -43,7 +43,7 @@ impl Types {
                     return FieldType::Object(*known);
                 }
                 let ty = Tree::built_in().ty(*index);
-                // Its place is taken first: a type may refer to itself.
+                // Reserve the index first, because a type may refer to itself.
                 self.all.push(Type::new(ty.definition.clone(), Vec::new()));
                 let place = self.all.len() - 1;
                 self.borrowed.insert(*index, place);
@@ -62,7 +62,7 @@ impl Types {
         Field { owners: ownership::of_custom(schema), ..field(name, self.shape(schema)) }
     }
 
-    /// `is_resource`: whether it says what it is, and has metadata.
+    /// `is_resource` is whether the object has apiVersion, kind and metadata.
     fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> FieldType {
         let properties = schema["properties"].as_object().into_iter().flatten();
         let own = properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));
@@ -109,7 +109,7 @@ mod tests {
     use crate::schema::{FieldValidation, Schema, check};
 
     #[test]
-    fn objects_of_a_custom_kind_keep_what_its_schema_names() {
+    fn custom_resource_keeps_the_fields_in_its_schema() {
         let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
             "size": {"type": "integer"},
             "labels": {"type": "object", "additionalProperties": {"type": "string"}},

@@ -1,4 +1,4 @@
-//! Tests that the field tree, the merge marks and the typed views agree.
+//! Tests that the field tree, the patch merge strategies and the typed views agree.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,7 +17,7 @@ use crate::kinds::podium::scheduler_profile::SchedulerProfile;
 use crate::kinds::typed::{Visitor, visit_all};
 use crate::object::{from_value, to_value};
 
-/// Texts that their typed view takes for one of some words.
+/// String fields that are enums in the typed view, each with a valid value.
 const WORDS: [(&str, &str, &str); 4] = [
     ("MachineSpec", "voting", "Allowed"),
     ("OsStatus", "phase", "Staged"),
@@ -25,7 +25,7 @@ const WORDS: [(&str, &str, &str); 4] = [
     ("PersistentVolumeClaim", "kind", "PersistentVolumeClaim"),
 ];
 
-/// A value in every field; `text` distinguishes one full value from another.
+/// Builds a value with every field set. `text` makes different values distinguishable.
 fn full(shape: &FieldType, text: &str) -> Value {
     match shape {
         FieldType::Any => json!({"any": text}),
@@ -42,7 +42,7 @@ fn full(shape: &FieldType, text: &str) -> Value {
         FieldType::Map(values) => json!({text: full(values, text)}),
         FieldType::Object(index) | FieldType::Either(index, _) => {
             let ty = Tree::built_in().ty(*index);
-            // Schemas hold schemas: those of the second level are empty.
+            // JSON schemas are recursive, so stop at the second level.
             let text = match (ty.name(), text) {
                 ("JSONSchemaProps", "") => return json!({}),
                 ("JSONSchemaProps", _) => "",
@@ -80,7 +80,7 @@ fn survives<T: Serialize + DeserializeOwned>(kind: &Kind) {
     assert_eq!(decoded.object, object, "{kind:?}");
     let view = from_value::<T>(&object).expect("the typed view takes the object");
     let mut viewed = to_value(&view).expect("JSON");
-    // DeleteOptions leave these to their caller.
+    // DeleteOptions does not set these fields itself.
     viewed["apiVersion"] = object["apiVersion"].clone();
     viewed["kind"] = object["kind"].clone();
     assert_eq!(viewed, object, "{kind:?}");
@@ -98,7 +98,7 @@ impl Visitor for RoundTripCheck {
 }
 
 #[test]
-fn an_object_with_every_field_survives_decoding_and_its_typed_view() {
+fn fully_populated_objects_round_trip_through_typed_views() {
     visit_all(&mut RoundTripCheck);
     survives::<Machine>(kind_of::<Machine>());
     survives::<SchedulerProfile>(&Kind::built_in("podium.dev", "v1", "SchedulerProfile"));
@@ -112,7 +112,7 @@ fn an_object_with_every_field_survives_decoding_and_its_typed_view() {
     survives::<meta::v1::DeleteOptions>(&Kind::machinery("DeleteOptions"));
 }
 
-/// How two values of a list are put together.
+/// The result of merging two values of a list field.
 #[derive(Debug, PartialEq, Eq)]
 enum MergeOutcome {
     Replaced,
@@ -125,7 +125,7 @@ fn merged<T: DeepMerge + Serialize + DeserializeOwned>(first: &Value, second: &V
     to_value(&object).expect("JSON")
 }
 
-/// Every list below a type, as the path of fields that leads to it.
+/// Collects the field path of every list under a type.
 fn lists(index: usize, path: &[&'static str], found: &mut Vec<(Vec<&'static str>, usize)>) {
     for Field { name, shape, .. } in Tree::built_in().ty(index).fields() {
         let name: &'static str = name;
@@ -136,7 +136,7 @@ fn lists(index: usize, path: &[&'static str], found: &mut Vec<(Vec<&'static str>
         if let FieldType::Object(index) = shape {
             lists(*index, &below, found);
         }
-        // One item of a list that is merged by key holds the lists below; others are replaced with all that is in them.
+        // Descend only into lists that are merged by key. Others are replaced with all their contents.
         if let FieldType::List(items) = shape
             && let FieldType::Object(item) = items.as_ref()
             && merge_of(Tree::built_in().ty(index).name(), name)
@@ -147,7 +147,7 @@ fn lists(index: usize, path: &[&'static str], found: &mut Vec<(Vec<&'static str>
     }
 }
 
-/// An object of nested fields down to a list. Lists on the way have one item, of the same key.
+/// Builds nested objects down to a list. Intermediate lists have one item with a fixed key.
 fn object_with(root: usize, path: &[&'static str], list: Value) -> Value {
     let ty = Tree::built_in().ty(root);
     let (first, rest) = path.split_first().expect("a path");
@@ -243,7 +243,7 @@ impl Visitor for Differences {
 }
 
 #[test]
-fn merge_marks_agree_with_the_typed_merge() {
+fn patch_strategies_agree_with_the_typed_merge() {
     let mut different = Differences::default();
     visit_all(&mut different);
     let mut different = different.0;

@@ -1,7 +1,7 @@
-//! The schema of a custom kind at rest.
+//! Compact in-memory storage of a CRD schema.
 //!
-//! Most of such a schema is descriptions, which only OpenAPI documents show, and most versions of most kinds have no objects. So it is
-//! kept as packed text, and compiled when the first object comes.
+//! Most of a schema is descriptions, which only OpenAPI documents need, and most CRD versions have no objects. The schema is therefore kept
+//! as compressed text and compiled when the first object arrives.
 
 use std::io::{Read as _, Write as _};
 use std::sync::OnceLock;
@@ -16,12 +16,12 @@ use super::compile::compile;
 use super::structural::Node;
 use super::tree::{FieldType, Tree};
 
-/// Of less than this, packing saves less than it costs.
+/// Smaller schemas are not worth compressing.
 const PACKED_FROM_BYTES: usize = 2048;
 
 pub(super) struct CrdSchema {
     pub(super) definition: String,
-    /// Of the text as it is kept.
+    /// Hash of the stored text.
     pub(super) digest: [u8; 32],
     text: Box<[u8]>,
     is_packed: bool,
@@ -46,7 +46,7 @@ impl CrdSchema {
         Self { definition, digest, text: text.into(), is_packed, compiled }
     }
 
-    /// Null, if it is deeper than JSON is read; no definition like that is stored.
+    /// Returns the original schema, or null if it exceeds the JSON depth limit. Such a CRD is never stored.
     pub(super) fn given(&self) -> Value {
         if !self.is_packed {
             return serde_json::from_slice(&self.text).unwrap_or_default();

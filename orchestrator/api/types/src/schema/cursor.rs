@@ -1,20 +1,20 @@
-//! Walking the field tree beside an object.
+//! A cursor for walking a kind's field tree in step with an object.
 
 use super::Schema;
 use super::merge::Merge;
 use super::ownership::{Granularity, Owners};
 use super::tree::{FieldType, Tree};
 
-/// How a strategic merge patch treats a list.
+/// The strategic merge patch strategy of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strategy {
-    /// The patch's list takes the place of the object's.
+    /// The patch's list replaces the object's.
     Replace,
     /// Items are merged: by [`Cursor::merge_key`], or as a set if there is none.
     Merge,
 }
 
-/// A place in the schema of a kind. Cheap to copy.
+/// A position in a kind's schema. Cheap to copy.
 #[derive(Debug, Clone, Copy)]
 pub struct Cursor<'a> {
     tree: &'a Tree,
@@ -24,13 +24,13 @@ pub struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    /// The whole object of a kind.
+    /// A cursor at the root object.
     #[must_use]
     pub fn root(schema: &'a Schema) -> Self {
         Self { tree: schema.tree(), shape: schema.root(), merge: None, owners: &Owners::Usual }
     }
 
-    /// The field of that name, if this place is an object that has one, or the value under that key, if it is a map.
+    /// Descends to an object's field, if it exists, or to a map's value.
     #[must_use]
     pub fn field(self, name: &str) -> Option<Self> {
         match self.shape {
@@ -45,7 +45,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// What the items of this list, or the values of this map, are.
+    /// Descends to a list's items or a map's values.
     #[must_use]
     pub fn item(self) -> Option<Self> {
         match self.shape {
@@ -78,13 +78,13 @@ impl<'a> Cursor<'a> {
         self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
     }
 
-    /// What has owners of its own here.
+    /// The granularity of field ownership at this position.
     #[must_use]
     pub fn parts(self) -> Granularity<'a> {
         self.owners.parts(self.shape, |index| self.tree.ty(index))
     }
 
-    /// Follows field names; passes through lists without a step of their own: `["spec", "containers", "ports"]`.
+    /// Follows field names, descending into lists implicitly: `["spec", "containers", "ports"]`.
     #[must_use]
     pub fn walk(self, path: &[&str]) -> Option<Self> {
         path.iter().try_fold(self, |place, name| {
@@ -110,25 +110,25 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether a patch names all fields (of this object, or of this list's items), so that the others go.
+    /// Whether the retainKeys strategy applies to this object or this list's items, so that fields that the patch does not list are
+    /// removed.
     #[must_use]
     pub fn retain_keys(self) -> bool {
         self.merge.is_some_and(|merge| merge.retain_keys)
     }
 
-    /// Whether a list stands here.
     #[must_use]
     pub fn is_list(self) -> bool {
         matches!(self.shape, FieldType::List(_))
     }
 
-    /// Whether an object with free keys stands here.
+    /// Whether the value is a map with arbitrary keys.
     #[must_use]
     pub fn is_map(self) -> bool {
         matches!(self.shape, FieldType::Map(_))
     }
 
-    /// Whether an object with known fields stands here.
+    /// Whether the value is an object with known fields.
     #[must_use]
     pub fn is_object(self) -> bool {
         matches!(self.shape, FieldType::Object(_))
@@ -142,7 +142,7 @@ mod tests {
     use crate::schema::Schema;
 
     #[test]
-    fn merge_marks_are_found_by_path() {
+    fn patch_strategies_are_found_by_path() {
         let schema = |name| -> &'static Schema {
             let group = if name == "Deployment" { "apps" } else { "" };
             &kinds::of_kind(group, "v1", name).expect("a kind").kind.schema

@@ -1,4 +1,4 @@
-//! Decoding by the field tree.
+//! Schema-driven JSON decoding, with server-side field validation.
 
 mod context;
 pub(super) mod custom_resource;
@@ -14,19 +14,19 @@ use crate::quantity::Quantity;
 use crate::time;
 use context::{Context, Step, quote};
 
-/// What to do about unknown and duplicate fields (the `fieldValidation` of a request).
+/// The handling of unknown and duplicate fields (a request's `fieldValidation`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum FieldValidation {
-    /// Refuse the object.
+    /// Reject the object.
     Strict,
-    /// Take it without them, and say so.
+    /// Drop the fields and return warnings.
     #[default]
     Warn,
-    /// Take it without them.
+    /// Drop the fields silently.
     Ignore,
 }
 
-/// An object as the API keeps it.
+/// A decoded and normalized object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
     /// Without unknown fields and nulls; quantities and times are canonical.
@@ -35,16 +35,16 @@ pub struct Decoded {
     pub warnings: Vec<String>,
 }
 
-/// A body that does not have the shape of its kind. The text is the inner part of the message; see [`DecodeError::message`].
+/// A request body does not match its kind's schema. Displays only the detail; see [`DecodeError::message`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Not JSON.
     #[error("json: {0}")]
     Syntax(String),
-    /// A field holds something that it cannot.
+    /// A field has a value of the wrong type or format.
     #[error("{0}")]
     Type(String),
-    /// Unknown or duplicate fields, where they are refused.
+    /// Unknown or duplicate fields in strict mode.
     #[error("strict decoding error: {}", .0.join(", "))]
     Strict(Vec<String>),
 }
@@ -79,10 +79,10 @@ pub fn decode(
     context.finish(object, validation)
 }
 
-/// Brings an object that is already in memory (made from YAML, or by a patch) to the same form.
+/// Normalizes an already parsed object, such as one from YAML or a patch.
 ///
 /// # Errors
-/// As [`decode`]; there are no duplicates to find any more.
+/// As for [`decode`], except that duplicate fields can no longer be detected.
 pub fn check(
     kind: &Kind,
     object: Value,
@@ -98,7 +98,7 @@ pub fn check(
     context.finish(object, validation)
 }
 
-/// One value to be read, by its shape. Gives `None` for null and for what does not fit.
+/// Deserializes one value by its shape. Yields `None` for null and for a mismatch.
 struct Seed<'c, 't> {
     shape: &'t FieldType,
     context: &'c mut Context<'t>,
@@ -316,7 +316,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 }
 
-/// Base64 without line ends, or the reason why it is none.
+/// Validates base64 and strips its line breaks.
 fn check_base64(text: &str) -> Result<String, String> {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -331,7 +331,7 @@ fn check_base64(text: &str) -> Result<String, String> {
     }
 }
 
-/// What Go puts where a list or a map has a null.
+/// The Go zero value that replaces a null in a list or a map.
 fn zero(shape: &FieldType) -> Value {
     match shape {
         FieldType::Any | FieldType::Time | FieldType::MicroTime => Value::Null,

@@ -1,15 +1,15 @@
-//! How much memory the structure of a body takes once it is read, told before it is: five bytes of JSON can be a map of six hundred.
+//! Estimate of a request body's decoded memory size, computed before parsing. Five bytes of JSON can decode to a 600-byte map.
 
 use serde_json::Value;
 
-/// A map that is not empty has a whole node of a B-tree.
+/// A non-empty map allocates a full B-tree node.
 pub const MAP_BYTES: usize = 640;
-/// An item of a list or a map, and as much again that is kept free for the next ones.
+/// One list or map item, plus the same amount of spare capacity.
 pub const ITEM_BYTES: usize = 64;
-/// Of one body. An EndpointSlice with the thousand endpoints that it may have takes a quarter of this.
+/// The limit per body. An EndpointSlice with the maximum of 1,000 endpoints uses a quarter of it.
 pub const BYTES_MAX: usize = 12 << 20;
 
-/// What the maps and lists of this JSON take, without its texts. Nothing, if it begins as neither does.
+/// Estimates the memory of the maps and lists in this JSON, excluding strings. Returns 0 unless it starts with a map or a list.
 #[must_use]
 pub fn of_json(json: &[u8]) -> usize {
     let json = json.trim_ascii_start();
@@ -30,7 +30,7 @@ pub fn of_json(json: &[u8]) -> usize {
     weight
 }
 
-/// About the same of a value in memory, with its texts; and how many maps and lists stand in each other in it.
+/// Returns the estimated memory of a parsed value, including strings, and its nesting depth.
 pub(crate) fn of_value(value: &Value) -> (usize, usize) {
     let add = |(bytes, depth): (usize, usize), (name_bytes, item): (usize, &Value)| {
         let (more, deeper) = of_value(item);
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn structure_weighs_and_texts_that_look_like_it_do_not() {
+    fn size_estimate_ignores_brackets_inside_strings() {
         assert_eq!(of_json(br#" {"a": "{[,\"{", "b\\": [{}]}"#), MAP_BYTES + 3 * ITEM_BYTES);
         assert_eq!(of_json(b"a: {b: c}"), 0);
     }

@@ -1,12 +1,11 @@
-//! How strategic merge patches treat each field.
+//! Strategic merge patch strategies and merge keys of fields.
 //!
-//! Kubernetes marks fields of its types with a merge key and a strategy; these marks are not in k8s-openapi's schema, so each
-//! kind's definition has those of its own types. Lists that are not named are replaced as a whole. The tests compare
-//! them with k8s-openapi's typed merge, which was generated from the same marks.
+//! k8s-openapi's schema lacks these Kubernetes markers, so each kind's definition lists them for its own types. Unlisted lists are replaced
+//! entirely. Tests compare them with k8s-openapi's typed merge, which is generated from the same markers.
 
 use crate::kinds;
 
-/// How one field is merged.
+/// The patch strategy of one field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Merge {
     /// The field that identifies the items of a list; `None` for lists of scalars and for objects.
@@ -17,7 +16,7 @@ pub struct Merge {
     pub(crate) retain_keys: bool,
 }
 
-/// A type, by its short name (no two served types of one name differ), a field of it, and how that is merged.
+/// A type's short name, one of its fields, and that field's patch strategy. Served types with the same short name have the same strategies.
 pub type MergeMarker = (&'static str, &'static str, Merge);
 
 /// Items merged by a key.
@@ -25,7 +24,7 @@ pub(crate) const fn by(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: false }
 }
 
-/// Items merged by a key; within an item, fields that the patch does not name go.
+/// Items merged by a key, with retainKeys: an item's fields that the patch does not list are removed.
 pub(crate) const fn retaining(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: true }
 }
@@ -33,16 +32,16 @@ pub(crate) const fn retaining(key: &'static str) -> Merge {
 /// A set of scalars.
 pub(crate) const SET: Merge = Merge { key: None, merge: true, retain_keys: false };
 
-/// An object of which a patch gives all fields.
+/// An object with retainKeys: the patch lists all fields to keep.
 pub(crate) const fn retain() -> Merge {
     Merge { key: None, merge: false, retain_keys: true }
 }
 
-/// What all kinds share.
+/// The patch strategies of ObjectMeta, shared by all kinds.
 const METADATA: [MergeMarker; 2] =
     [("ObjectMeta", "ownerReferences", by("uid")), ("ObjectMeta", "finalizers", SET)];
 
-/// The mark of a field of a type.
+/// Looks up the patch strategy of a type's field.
 pub(crate) fn merge_of(ty: &str, field: &str) -> Option<Merge> {
     let own = kinds::served().iter().filter(|resource| resource.is_stored_form());
     let own = own.flat_map(|resource| resource.definition.merge_marks);

@@ -1,7 +1,7 @@
-//! Of what parts a value has owners of their own, when several clients apply one object.
+//! Field ownership granularity for server-side apply: atomic, set and map list types, and atomic or granular maps.
 //!
-//! Kubernetes says it in the comments of its types, and a custom kind in its schema. Which part of an object is whose is kept in
-//! `metadata.managedFields`; the names of parts there follow from this.
+//! Kubernetes declares it in comment markers on its types, and a CRD in its schema. It determines the field paths that
+//! `metadata.managedFields` records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,36 +12,36 @@ use super::merge::Merge;
 use super::tree::{FieldType, Tree, Type};
 use crate::kind::Name;
 
-/// A field by which the items of a list are told apart.
+/// A key field of an associative list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemKey {
-    /// `containerPort`
+    /// For example `containerPort`.
     pub name: Name,
-    /// What it is in an item that does not say it.
+    /// The key's value in an item that omits it.
     pub default: Option<Value>,
 }
 
-/// What has owners of its own in a value.
+/// The parts of a value that can be owned separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granularity<'a> {
-    /// Nothing: the value has one owner.
+    /// None: the value is atomic.
     Whole,
     /// Each field of an object.
     Fields,
-    /// What stands under each key of a map.
+    /// Each entry of a map.
     Entries,
     /// Each value of a set.
     Values,
-    /// The items of a list and what is in them. Their keys are in the order of their names.
+    /// Each list item and its contents. The key fields are sorted by name.
     Items(&'a [ItemKey]),
-    /// What the value, which may be anything, suggests: objects are maps, all else is whole.
+    /// Deduced from an untyped value: objects are maps, and everything else is atomic.
     Any,
 }
 
-/// What is said of a field, or of a list's items.
+/// The declared list type or map type of a field or of a list's items.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Owners {
-    /// Nothing: objects and maps have parts, lists have none.
+    /// Undeclared: objects and maps are granular, and lists are atomic.
     #[default]
     Usual,
     Whole,
@@ -50,7 +50,7 @@ pub(crate) enum Owners {
 }
 
 impl Owners {
-    /// What comes of it for a shape.
+    /// Resolves the declaration for a shape.
     pub(super) fn parts<'a>(
         &'a self,
         shape: &FieldType,
@@ -69,7 +69,7 @@ impl Owners {
         }
     }
 
-    /// As OpenAPI documents say it of a field of this shape: the names of marks and their values.
+    /// The OpenAPI extensions and their values for a field of this shape.
     fn marks(&self, shape: &FieldType) -> Vec<(&'static str, Value)> {
         let list = "x-kubernetes-list-type";
         match (shape, self) {
@@ -84,13 +84,13 @@ impl Owners {
         }
     }
 
-    /// Items told apart by fields.
+    /// An associative list with these key fields.
     pub(super) fn items(mut keys: Vec<ItemKey>) -> Self {
         keys.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Self::Items(keys.into())
     }
 
-    /// What follows from the way in which strategic merge patches treat a list, where nothing else is said.
+    /// Derives an undeclared list type from the strategic merge patch strategy.
     fn of_merge(merge: Merge) -> Self {
         match merge {
             Merge { merge: true, key: Some(key), .. } => {
@@ -102,10 +102,10 @@ impl Owners {
     }
 }
 
-/// How documents say that an object or a map has one owner.
+/// The OpenAPI extension that marks an object or a map as atomic.
 const WHOLE: &str = "x-kubernetes-map-type";
 
-/// Marks the schema of a built-in type with what has owners of its own in it.
+/// Adds the list type and map type extensions to a built-in type's schema.
 pub(crate) fn mark(definition: &str, schema: &mut Map<String, Value>) {
     let Some(ty) = Tree::built_in().named(definition) else { return };
     if ty.whole {
@@ -120,14 +120,14 @@ pub(crate) fn mark(definition: &str, schema: &mut Map<String, Value>) {
     }
 }
 
-/// What `build/owners.txt` says, by type.
+/// One type's entry in `build/owners.txt`.
 #[derive(Default)]
 struct OwnershipMarkers {
     whole: bool,
     fields: BTreeMap<&'static str, Owners>,
 }
 
-/// Completes types of the built-in tree with what is said of them.
+/// Adds the declared list and map types to the built-in tree.
 pub(super) fn complete(types: &mut [Type]) {
     let said = read(include_str!("../../build/owners.txt"));
     for ty in types {
@@ -172,7 +172,7 @@ fn key(text: &'static str) -> ItemKey {
     ItemKey { name: name.into(), default }
 }
 
-/// What the schema of a custom kind says of a value.
+/// Reads the list or map type from a CRD schema.
 pub(super) fn of_custom(schema: &Value) -> Owners {
     let text = |mark: &str| schema[mark].as_str();
     match (text("x-kubernetes-list-type"), text("x-kubernetes-map-type")) {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_those_that_kubernetes_names() {
+    fn built_in_ownership_granularity_matches_kubernetes() {
         let pod = &of("Pod").kind.schema;
         let key = |name: &'static str, default| ItemKey { name: name.into(), default };
         for (path, expected) in [
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_custom_kind_says_it_in_its_schema() {
+    fn custom_resource_ownership_granularity_follows_its_schema() {
         let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
             "ports": {
                 "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["port"],

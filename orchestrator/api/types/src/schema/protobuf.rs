@@ -1,13 +1,12 @@
-//! Objects in protobuf, in which kubectl and helm send most of what they make.
+//! Decoder for Kubernetes protobuf request bodies, which kubectl and Helm use for most objects that they create.
 //!
-//! A body is an envelope (`runtime.Unknown` behind four letters) that says what the object is, and the message of the object. It
-//! is read by the field tree into the JSON that the same client would have sent, and checked like any other JSON afterwards.
-//! The two differ in this:
+//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The field tree converts it
+//! to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
 //!
-//! - Structs that JSON has inline are messages of their own ([`Wire::way`]).
-//! - Go writes zeros of fields that nobody has set, and JSON does not ([`Wire::zero_is_none`]).
-//! - A field that this server does not know has a number and no name: it stands under its number, where [`super::check`] finds it,
-//!   unless it is empty. Newer clients write the zeros of fields that they do not use.
+//! - Structs that are inline in JSON are nested messages ([`Wire::way`]).
+//! - Go encodes zero values for unset fields, which JSON omits ([`Wire::zero_is_none`]).
+//! - An unknown field has no name, so it is emitted under its number for [`super::check`] to report. Empty ones are skipped, because newer
+//!   clients encode zero values for fields that they do not use.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,28 +19,27 @@ use crate::kind::Kind;
 use crate::protobuf::{self, Fields, Truncated, WireValue};
 use crate::time;
 
-/// What every body begins with.
+/// The prefix of every body.
 const MAGIC: &[u8] = b"k8s\0";
-/// Only hostile messages are as deep; serde_json has about the same limit.
+/// Maximum nesting depth, similar to serde_json's. Only malicious messages reach it.
 const DEEPEST: usize = 100;
-/// More unknown fields than this are not told of.
+/// Maximum number of unknown fields reported.
 const MOST_UNKNOWN: usize = 100;
 
-/// Why a body is not the message that it should be.
+/// A protobuf decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
-    /// Something else came under this content type.
+    /// The body lacks the Kubernetes protobuf prefix.
     #[error("the body does not begin with \"k8s\\0\", as Kubernetes' protobuf does")]
     Magic,
-    /// The envelope says that its content is compressed, or the like.
+    /// The envelope specifies a content encoding, such as compression.
     #[error("the message has the content encoding {0:?}, which is not supported")]
     Encoding(String),
-    /// A field, or the message around all of them (empty), cannot be read.
+    /// A field cannot be decoded. The path is empty for the top-level message.
     #[error("protobuf: {reason} (in field {path:?})")]
     Field {
         /// `spec.replicas`
         path: String,
-        /// What is wrong with it.
         reason: &'static str,
     },
 }
@@ -51,7 +49,7 @@ impl ProtobufError {
         Self::Field { path: String::new(), reason }
     }
 
-    /// The same, seen from the message around it.
+    /// Prefixes the error's path with the enclosing field's name.
     fn within(self, name: &str) -> Self {
         match self {
             Self::Field { path, reason } if path.is_empty() => {
@@ -70,7 +68,7 @@ impl From<Truncated> for ProtobufError {
 }
 
 impl Schema {
-    /// Whether objects of the kind exist in protobuf. Custom ones do not.
+    /// Whether the kind has a protobuf encoding. Custom resources do not.
     #[must_use]
     pub fn has_protobuf(&self) -> bool {
         if self.is_custom() {
@@ -81,10 +79,10 @@ impl Schema {
     }
 }
 
-/// Makes JSON of the body of a request that is about this kind. Of an object of another kind only what it is.
+/// Converts a protobuf request body to JSON. For an object of another kind, returns only apiVersion and kind.
 ///
 /// # Errors
-/// When it is no message of the kind.
+/// If the body is not a valid message of the kind.
 pub fn read_protobuf(kind: &Kind, body: &[u8]) -> Result<Value, ProtobufError> {
     let envelope = Envelope::read(body)?;
     let mut object = Map::new();
@@ -103,7 +101,7 @@ pub fn read_protobuf(kind: &Kind, body: &[u8]) -> Result<Value, ProtobufError> {
     Ok(Value::Object(object))
 }
 
-/// What stands around a message.
+/// The envelope around an object's message.
 #[derive(Default)]
 struct Envelope<'a> {
     api_version: String,
@@ -136,13 +134,13 @@ impl<'a> Envelope<'a> {
 struct Reader<'t> {
     tree: &'t Tree,
     depth: usize,
-    /// How many unknown fields it has told of.
+    /// Number of unknown fields reported so far.
     unknown: usize,
     weight_bytes: usize,
 }
 
 impl<'t> Reader<'t> {
-    /// Counts memory that is about to be taken.
+    /// Charges an upcoming allocation to the decoded-size limit.
     fn weigh(&mut self, bytes: usize) -> Result<(), ProtobufError> {
         self.weight_bytes += bytes;
         if self.weight_bytes > decoded_size::BYTES_MAX {
@@ -167,7 +165,7 @@ impl<'t> Reader<'t> {
         Ok(object)
     }
 
-    /// Reads the message of an object, or that of a struct in it to which this way leads.
+    /// Decodes an object's message, or that of the inline struct at the given field number path.
     fn fields(
         &mut self,
         ty: &'t Type,
@@ -195,7 +193,7 @@ impl<'t> Reader<'t> {
         Ok(())
     }
 
-    /// Adds what one occurrence of a field says. Lists and maps come item by item; of anything else the last one counts.
+    /// Decodes one occurrence of a field. Lists and maps accumulate; for other fields the last occurrence wins.
     fn field(
         &mut self,
         field: &'t Field,
@@ -277,7 +275,7 @@ impl<'t> Reader<'t> {
             (FieldType::Either(index, other), WireValue::Bytes(message)) => {
                 self.either(*index, *other, message)?
             }
-            // A list that is not a field's: Go gives it a type, and protobuf a message with its items.
+            // A nested list is a named type in Go, and a wrapper message in protobuf.
             (FieldType::List(shape), WireValue::Bytes(message)) => {
                 let mut items = Vec::new();
                 for field in Fields::of(message) {
@@ -289,7 +287,7 @@ impl<'t> Reader<'t> {
         })
     }
 
-    /// A message with a field for each form. No list is allowed in the place of a schema, so its items are not read.
+    /// Decodes a union, which has one field per variant. A list is never valid in place of a schema, so its items are skipped.
     fn either(
         &mut self,
         index: usize,
@@ -308,7 +306,7 @@ impl<'t> Reader<'t> {
 
 enum FieldLookup<'t> {
     Field(&'t Field),
-    /// The message of a struct that JSON has inline, with the way to it.
+    /// A struct that is inline in JSON, with its field number path.
     Inline(u32),
     Nothing,
 }
@@ -329,10 +327,10 @@ fn find(ty: &Type, way: u32, number: u32) -> FieldLookup<'_> {
 }
 
 fn mismatch() -> ProtobufError {
-    ProtobufError::new("the field has another type")
+    ProtobufError::new("the field has the wrong type")
 }
 
-/// Whether it is what Go has in a field that nobody has set.
+/// Whether the value is a Go zero value.
 pub(super) fn is_zero(value: &Value) -> bool {
     match value {
         Value::String(text) => text.is_empty(),
@@ -341,7 +339,7 @@ pub(super) fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// The field of that number in a small message.
+/// Finds a field by number in a small message.
 fn part(message: &[u8], number: u32) -> Result<Option<WireValue<'_>>, Truncated> {
     let mut found = None;
     for field in Fields::of(message) {
@@ -371,7 +369,7 @@ fn number(raw: Option<WireValue<'_>>) -> Result<i64, ProtobufError> {
     }
 }
 
-/// Seconds and nanoseconds since 1970; an empty message is no time.
+/// Decodes seconds and nanoseconds since the Unix epoch. An empty message is null.
 fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
     if message.is_empty() {
         return Ok(Value::Null);
@@ -380,7 +378,7 @@ fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
     let seconds = seconds.clamp(time::EARLIEST.as_second(), time::LATEST.as_second());
     let nanoseconds = i32::try_from(nanoseconds).ok();
     let when = nanoseconds.and_then(|nanoseconds| Timestamp::new(seconds, nanoseconds).ok());
-    let when = when.ok_or(ProtobufError::new("there is no such time"))?;
+    let when = when.ok_or(ProtobufError::new("the timestamp is out of range"))?;
     Ok(time::print_micro_time(when).into())
 }
 

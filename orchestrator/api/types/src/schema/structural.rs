@@ -1,7 +1,7 @@
-//! What the schema of a custom kind says of its objects, without the prose (KEP-2335, "Structural schemas").
+//! Compiled structural schemas of custom resources, without descriptions (KEP-2335).
 //!
-//! An object is pruned when it is decoded, then it gets its defaults, then it is validated. Whether a schema is structural is checked
-//! with its definition; here anything is taken, and what makes no sense says nothing.
+//! An object is pruned during decoding, then defaulted, then validated. CRD validation checks that a schema is structural. This module
+//! accepts any schema and ignores invalid keywords.
 
 mod check;
 mod constraints;
@@ -26,28 +26,28 @@ pub(crate) const LIST_TYPE: &str = "x-kubernetes-list-type";
 pub(crate) const LIST_KEYS: &str = "x-kubernetes-list-map-keys";
 pub(crate) const MAP_TYPE: &str = "x-kubernetes-map-type";
 pub(crate) const RULES: &str = "x-kubernetes-validations";
-/// What every object of the API has, whatever its schema says.
+/// The fields that every API object has, regardless of its schema.
 pub(crate) const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// The most that an object weighs with its defaults: a body may have this structure and these texts.
+/// Maximum estimated size of an object after defaulting: the limits on a request body's structure and strings combined.
 const WEIGHT_MAX_BYTES: usize = decoded_size::BYTES_MAX + (4 << 20);
 
-/// What is said of one value.
+/// The schema of one value.
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     ty: Option<&'static str>,
     demands: Box<[Constraint]>,
     pub(super) nullable: bool,
-    /// Whether fields that it does not name are kept.
+    /// Whether unknown fields are preserved.
     pub(super) preserves: bool,
-    /// Whether it is an object of the API, with [`HEAD`].
+    /// Whether the value is an API object with the fields in [`HEAD`].
     pub(super) is_resource: bool,
-    /// Whether anything below it has a default.
+    /// Whether any descendant has a default.
     has_defaults: bool,
     pub(super) default: Option<Box<Value>>,
-    /// By name.
+    /// Sorted by name.
     properties: Box<[(Box<str>, Node)]>,
-    /// Which of them have a default.
+    /// Indexes of the properties that have a default.
     defaulted: Box<[usize]>,
     /// `additionalProperties`
     pub(super) others: Option<Box<Node>>,
@@ -55,12 +55,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Of whole objects.
+    /// Compiles the schema of a root object.
     pub(crate) fn root(schema: &Value) -> Self {
         Self { is_resource: true, ..Self::of(schema, &mut Patterns::default()) }
     }
 
-    /// Of any value.
+    /// Compiles the schema of any value.
     pub(crate) fn of(schema: &Value, patterns: &mut Patterns) -> Self {
         let properties = schema["properties"].as_object().into_iter().flatten();
         let mut properties: Box<[(Box<str>, Self)]> = properties
@@ -93,25 +93,25 @@ impl Node {
         }
     }
 
-    /// What is said of a field by its name.
+    /// The schema of a declared property.
     pub(crate) fn property(&self, name: &str) -> Option<&Self> {
         let at = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
         Some(&self.properties[at].1)
     }
 
-    /// The same, or what is said of all others.
+    /// The schema of a declared property, or else of additionalProperties.
     pub(super) fn field(&self, name: &str) -> Option<&Self> {
         self.property(name).or(self.others.as_deref())
     }
 }
 
-/// A number as Go writes it: without a fraction, if it has none.
+/// Converts a float to JSON as Go does: an integral value has no fraction.
 pub(super) fn number(number: f64) -> Value {
     let is_whole = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     if is_whole { (number as i64).into() } else { number.into() }
 }
 
-/// Writes all numbers in a value so. Then values that mean the same are equal.
+/// Normalizes all integral floats in a value to integers, so that equivalent values compare equal.
 pub(super) fn settle_numbers(value: &mut Value) {
     match value {
         Value::Number(given) if given.is_f64() => *value = number(given.as_f64().unwrap_or(0.0)),
@@ -121,14 +121,14 @@ pub(super) fn settle_numbers(value: &mut Value) {
     }
 }
 
-/// A copy with such numbers.
+/// Returns a copy with normalized numbers.
 pub(crate) fn plain(value: &Value) -> Value {
     let mut value = value.clone();
     settle_numbers(&mut value);
     value
 }
 
-/// Gives a schema and all in it that describe a value of their own, each with its path.
+/// Visits a schema and the schemas of all nested values, each with its path.
 pub(crate) fn walk(schema: &Value, path: &Path<'_>, take: &mut dyn FnMut(&Value, &Path<'_>)) {
     take(schema, path);
     let properties = path.child("properties");
@@ -142,7 +142,7 @@ pub(crate) fn walk(schema: &Value, path: &Path<'_>, take: &mut dyn FnMut(&Value,
     }
 }
 
-/// The same to change them, from the outside in.
+/// Visits a schema and the schemas of all nested values mutably, in pre-order.
 pub(crate) fn walk_mut(schema: &mut Value, change: &mut dyn FnMut(&mut Map<String, Value>)) {
     let Value::Object(schema) = schema else { return };
     change(schema);

@@ -1,7 +1,7 @@
-//! Objects that say the same.
+//! Semantic equality of objects, ignoring Go zero values.
 //!
-//! A client with Go's types that reads an object and writes it back leaves out what is zero, and adds structs that are empty. Who
-//! asks whether something has changed compares what is left without both.
+//! A typed Go client that reads an object and writes it back omits zero values and adds empty structs. Change detection therefore compares
+//! objects with both removed.
 
 use serde_json::Value;
 
@@ -9,8 +9,8 @@ use super::Schema;
 use super::protobuf::is_zero;
 use super::tree::{Field, FieldType, Tree};
 
-/// The object without fields that say nothing: empty lists and maps, and zeros that are the same as none. In the objects
-/// of custom kinds everything says something.
+/// Removes empty lists and maps, and zero values that mean unset. Custom resources are returned unchanged, because all their fields are
+/// significant.
 #[must_use]
 pub fn without_zeros(schema: &Schema, object: &Value) -> Value {
     if schema.is_custom() {

@@ -1,7 +1,7 @@
-//! Selecting by fields.
+//! Field selectors.
 //!
-//! Kubernetes offers a set of fields per kind, which its definition names. The names are those of the form that is served, and
-//! so is the object that they are looked for in.
+//! As in Kubernetes, each kind's definition lists its selectable fields. Both the field names and the matched objects are in the served
+//! version.
 
 use std::fmt;
 
@@ -21,17 +21,17 @@ struct Term {
     equal: bool,
 }
 
-/// Terms that must all hold.
+/// A field selector: terms that must all match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FieldSelector {
     terms: Vec<Term>,
 }
 
 impl FieldSelector {
-    /// Reads the text form: `a=b,c==d,e!=f`; a backslash takes `,`, `=` and `\` literally.
+    /// Parses `a=b,c==d,e!=f`. A backslash escapes `,`, `=` and `\`.
     ///
     /// # Errors
-    /// When the text is malformed, or the resource does not offer the field.
+    /// If the text is malformed or the resource does not support the field.
     pub fn parse(resource: &Resource, text: &str) -> Result<Self, SelectorError> {
         let mut terms = Vec::new();
         for part in split(text) {
@@ -64,7 +64,7 @@ impl FieldSelector {
             .all(|term| ((term.field.read)(object, &term.field.name) == term.value) == term.equal)
     }
 
-    /// The value that a field must have, if the selector says it: lets a list look up one object or one node's pods.
+    /// The exact value that the selector requires for a field, if any. A list can use it to look up one object or one node's pods.
     #[must_use]
     pub fn exact(&self, field: &str) -> Option<&str> {
         self.terms
@@ -96,7 +96,7 @@ impl fmt::Display for FieldSelector {
 pub struct Field {
     /// As in the selector: `spec.nodeName`.
     pub name: Name,
-    /// Its text in an object; what is absent is empty, or false.
+    /// Extracts the field's value as a string. An absent value is empty or false.
     read: fn(&Value, &str) -> String,
 }
 
@@ -109,7 +109,7 @@ impl PartialEq for Field {
 impl Eq for Field {}
 
 impl Field {
-    /// The text at the path that its name is.
+    /// A string field whose name is its path.
     #[must_use]
     pub fn path(name: impl Into<Name>) -> Self {
         let read = |object: &Value, name: &str| {
@@ -119,7 +119,7 @@ impl Field {
         Self { name: name.into(), read }
     }
 
-    /// `true` or `false`.
+    /// A boolean field, matched as `true` or `false`.
     #[must_use]
     pub fn flag(name: impl Into<Name>) -> Self {
         let read = |object: &Value, name: &str| {
@@ -129,15 +129,14 @@ impl Field {
         Self { name: name.into(), read }
     }
 
-    /// Whatever `read` makes of the object and the field's name.
+    /// A field whose value `read` computes from the object and the field's name.
     #[must_use]
     pub fn read_by(name: impl Into<Name>, read: fn(&Value, &str) -> String) -> Self {
         Self { name: name.into(), read }
     }
 }
 
-/// The metadata's namespace is offered for cluster-scoped kinds with the default rules, too, but never by those that name
-/// their own fields.
+/// The selectable metadata fields. A cluster-scoped kind supports the namespace only if it defines no selectable fields of its own.
 fn metadata_fields(resource: &Resource) -> impl Iterator<Item = Field> {
     let namespace = resource.namespaced() || resource.fields().is_empty();
     let names = ["metadata.name", "metadata.namespace"];
@@ -154,7 +153,7 @@ fn unsupported(resource: &Resource, field: &str) -> SelectorError {
     })
 }
 
-/// Splits at commas that no backslash stands before.
+/// Splits at unescaped commas.
 fn split(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
@@ -214,7 +213,7 @@ mod tests {
     use crate::resource::{Resource, of};
 
     #[test]
-    fn fields_of_pods_are_selected_by() {
+    fn field_selector_matches_pod_fields() {
         let pod = json!({"metadata": {"name": "a", "namespace": "b"}, "spec": {"nodeName": "n"}, "status": {"phase": "Running"}});
         let matches =
             |text| FieldSelector::parse(of("Pod"), text).expect("a selector").matches(&pod);
@@ -244,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_a_kind_does_not_offer_are_refused() {
+    fn unsupported_selector_fields_are_rejected() {
         let error =
             |kind: &Resource, text| FieldSelector::parse(kind, text).unwrap_err().to_string();
         assert_eq!(error(of("Pod"), "spec.foo=x"), "field label not supported: spec.foo");
@@ -256,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_selected_by_the_names_of_the_group_that_serves_them() {
+    fn event_selectors_use_the_field_names_of_the_serving_group() {
         let core = json!({"involvedObject": {"kind": "Pod", "name": "a=b"}, "reason": "Killing", "source": {"component": "kubelet"}});
         let events = json!({"regarding": {"kind": "Pod", "name": "a=b"}, "reason": "Killing", "reportingController": "kubelet"});
         for (kind, text, event) in [
@@ -273,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_value_can_be_written(value in "\\PC{0,12}", equal in any::<bool>()) {
+        fn field_selector_escaping_round_trips(value in "\\PC{0,12}", equal in any::<bool>()) {
             let object = json!({"metadata": {"name": value}});
             let selector = FieldSelector { terms: vec![super::Term { field: super::Field::path("metadata.name"), value, equal }] };
             let again = FieldSelector::parse(of("Pod"), &selector.to_string()).expect("what we print");

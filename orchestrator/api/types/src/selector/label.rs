@@ -1,4 +1,4 @@
-//! Selecting by labels.
+//! Label selectors.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,37 +8,33 @@ use serde_json::Value;
 use super::{SelectorError, label_parser};
 use crate::names;
 
-/// What a requirement asks of one label.
+/// The operator of a label requirement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operator {
-    /// It is there and has one of these values.
+    /// The label exists and has one of these values.
     In(BTreeSet<String>),
-    /// It has none of these values, or is not there.
+    /// The label is absent or has none of these values.
     NotIn(BTreeSet<String>),
-    /// It is there.
     Exists,
-    /// It is not there.
     DoesNotExist,
-    /// It is there and is a whole number above this.
+    /// The label is an integer greater than this.
     GreaterThan(i64),
-    /// It is there and is a whole number below this.
+    /// The label is an integer less than this.
     LessThan(i64),
 }
 
 /// One condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Requirement {
-    /// The label.
     pub key: String,
-    /// What is asked of it.
     pub operator: Operator,
 }
 
 impl Requirement {
-    /// A requirement whose key and values are valid.
+    /// Creates a validated requirement.
     ///
     /// # Errors
-    /// When a key or value can be none of a label, or `In` and `NotIn` have no values.
+    /// If the key or a value is not valid for a label, or `In` or `NotIn` has no values.
     pub fn new(key: &str, operator: Operator) -> Result<Self, SelectorError> {
         if let Some(reason) = names::qualified_name(key).into_iter().next() {
             return Err(SelectorError(format!("key: Invalid value: {key:?}: {reason}")));
@@ -59,7 +55,7 @@ impl Requirement {
         Ok(Self { key: key.to_owned(), operator })
     }
 
-    /// Whether a label with this value (`None`: no such label) will do.
+    /// Whether a label value (`None` if the label is absent) satisfies the requirement.
     #[must_use]
     pub fn matches(&self, value: Option<&str>) -> bool {
         let number = || value.and_then(|value| value.parse::<i64>().ok());
@@ -130,7 +126,7 @@ impl LabelSelector {
         Ok(Self::all(label_parser::parse(text)?))
     }
 
-    /// Reads a map of labels, as `spec.selector` of a Service is. Null matches nothing, an empty map everything.
+    /// Builds a selector from a label map, such as a Service's `spec.selector`. Null matches nothing, and an empty map matches everything.
     #[must_use]
     pub fn from_map(labels: &Value) -> Self {
         let Some(labels) = labels.as_object() else { return Self::nothing() };
@@ -182,7 +178,7 @@ impl LabelSelector {
         !self.nothing && self.requirements.is_empty()
     }
 
-    /// What is asked; sorted by key.
+    /// The requirements, sorted by key.
     #[must_use]
     pub fn requirements(&self) -> &[Requirement] {
         &self.requirements

@@ -158,7 +158,7 @@ impl Parser {
         })
     }
 
-    /// `(a,b,)`: an empty place between commas is the empty value.
+    /// Parses `(a,b,)`. An empty entry is the empty value.
     fn values(&mut self) -> Result<BTreeSet<String>, SelectorError> {
         let found = self.next();
         if found != Token::Open {

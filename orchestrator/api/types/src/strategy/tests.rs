@@ -14,7 +14,7 @@ fn updated(kind: &Resource, mut new: Value, old: &Value, subresource: Option<&st
 }
 
 #[test]
-fn a_new_object_has_no_status_but_its_first() {
+fn create_resets_status_to_its_initial_value() {
     let pod = created(
         of("Pod"),
         json!({"metadata": {"name": "a"}, "spec": {"containers": []}, "status": {"phase": "Running"}}),
@@ -32,7 +32,7 @@ fn a_new_object_has_no_status_but_its_first() {
 }
 
 #[test]
-fn the_main_path_keeps_the_status_and_counts_changes_of_the_spec() {
+fn update_preserves_status_and_bumps_generation_on_spec_change() {
     let old = json!({"metadata": {"name": "a", "generation": 3}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
     let new =
         json!({"metadata": {"name": "a"}, "spec": {"replicas": 2}, "status": {"replicas": 9}});
@@ -48,7 +48,7 @@ fn the_main_path_keeps_the_status_and_counts_changes_of_the_spec() {
 }
 
 #[test]
-fn the_status_path_keeps_all_but_the_status() {
+fn status_update_preserves_everything_else() {
     let old = json!({"metadata": {"name": "a", "labels": {"x": "1"}, "generation": 3, "resourceVersion": "4"}, "spec": {"replicas": 1}, "status": {}});
     let new = json!({"metadata": {"name": "a", "labels": {"x": "2"}, "annotations": {"n": "m"}, "resourceVersion": "5"}, "spec": {"replicas": 2}, "status": {"replicas": 2}});
     assert_eq!(
@@ -58,7 +58,7 @@ fn the_status_path_keeps_all_but_the_status() {
 }
 
 #[test]
-fn a_service_keeps_what_it_was_given() {
+fn service_update_preserves_allocated_ips_and_ports() {
     let old = json!({"metadata": {}, "spec": {"type": "NodePort", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [{"port": 80, "protocol": "TCP", "nodePort": 30001}]}});
     let new = json!({"metadata": {}, "spec": {"type": "NodePort", "ports": [{"port": 80, "protocol": "TCP"}, {"port": 81, "protocol": "TCP"}]}});
     let kept = updated(of("Service"), new, &old, None);

@@ -1,4 +1,4 @@
-//! Durations for people, as kubectl writes them: two units at most, the finer one only while it matters.
+//! Human-readable durations in kubectl's format: at most two units, with the smaller one only while it is significant.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub fn age(duration: Duration) -> String {
     seconds_in_words(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// The time from one moment to another. A moment slightly ahead (clocks differ) is no time ago.
+/// Formats the time from `from` to `to`. A slightly negative duration, caused by clock skew, counts as zero.
 pub(super) fn between(from: Timestamp, to: Timestamp) -> String {
     let milliseconds = to.as_millisecond().saturating_sub(from.as_millisecond());
     if milliseconds < -1999 {
@@ -60,7 +60,7 @@ mod tests {
     use super::{age, between};
 
     #[test]
-    fn ages_have_the_form_of_kubectl() {
+    fn age_format_matches_kubectl() {
         const MINUTE: u64 = 60;
         const HOUR: u64 = 3600;
         const DAY: u64 = 86_400;
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_ahead_is_no_age_or_none() {
+    fn future_timestamp_has_zero_or_invalid_age() {
         let now = Timestamp::UNIX_EPOCH;
         let ahead = |milliseconds| {
             now.checked_add(SignedDuration::from_millis(milliseconds)).expect("in range")

@@ -32,7 +32,7 @@ fn every_kind_has_a_cell_for_every_column() {
 }
 
 #[test]
-fn a_running_pod_counts_its_ready_containers_and_restarts() {
+fn pod_row_counts_ready_containers_and_restarts() {
     let pod = pod(
         &json!({"phase": "Running", "podIP": "10.244.0.5", "podIPs": [{"ip": "10.244.0.5"}], "containerStatuses": [
             {"name": "a", "ready": true, "restartCount": 2, "state": {"running": {}}, "lastState": {"terminated": {"finishedAt": "2026-11-21T11:55:00Z"}}},
@@ -46,7 +46,7 @@ fn a_running_pod_counts_its_ready_containers_and_restarts() {
 }
 
 #[test]
-fn the_status_of_a_pod_is_what_is_in_its_way() {
+fn pod_status_column_shows_the_blocking_reason() {
     let cases = [
         (json!({"phase": "Pending"}), "Pending"),
         (
@@ -88,7 +88,7 @@ fn the_status_of_a_pod_is_what_is_in_its_way() {
 }
 
 #[test]
-fn init_containers_show_how_far_they_are() {
+fn pod_status_column_shows_init_container_progress() {
     let with = |status: Value| {
         let mut pod = pod(&json!({"phase": "Pending", "initContainerStatuses": status}));
         pod["spec"]["initContainers"] = json!([{"name": "i"}, {"name": "j"}]);
@@ -117,7 +117,7 @@ fn sidecars_count_as_containers() {
 }
 
 #[test]
-fn workloads_and_services_show_what_kubectl_shows() {
+fn workload_and_service_rows_match_kubectl() {
     let deployment = json!({"metadata": {"name": "d", "creationTimestamp": "2026-11-21T11:59:00Z"},
         "spec": {"replicas": 3, "selector": {"matchLabels": {"app": "web"}}, "template": {"spec": {"containers": [{"name": "a", "image": "x:1"}, {"name": "b", "image": "y:2"}]}}},
         "status": {"readyReplicas": 1, "updatedReplicas": 2, "availableReplicas": 1}});
@@ -145,7 +145,7 @@ fn workloads_and_services_show_what_kubectl_shows() {
 }
 
 #[test]
-fn nodes_machines_and_events_show_what_they_report() {
+fn node_machine_and_event_rows_show_reported_values() {
     let node = json!({"metadata": {"name": "n", "labels": {"node-role.kubernetes.io/voter": ""}, "creationTimestamp": "2026-11-20T12:00:00Z"}, "spec": {"unschedulable": true},
         "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": [{"type": "InternalIP", "address": "10.0.2.15"}], "nodeInfo": {"kubeletVersion": "v1.37.0+podium", "osImage": "Podium 0.1", "kernelVersion": "6.12"}}});
     assert_eq!(
@@ -178,7 +178,7 @@ fn nodes_machines_and_events_show_what_they_report() {
 }
 
 #[test]
-fn what_belongs_to_others_says_to_whom() {
+fn rows_of_owned_objects_name_their_owner() {
     let address = json!({"metadata": {"name": "10.96.0.1"}, "spec": {"parentRef": {"resource": "services", "namespace": "default", "name": "kubernetes"}}});
     assert_eq!(line(of("IPAddress"), &address), "10.96.0.1 | services/default/kubernetes");
     let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "u", "controller": true});

@@ -1,4 +1,4 @@
-//! Ranges of addresses.
+//! Validation of pod CIDRs.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Path, Report, items};
 use crate::object::at;
 
-/// `spec.podCIDRs` has to hold ranges.
+/// Requires valid CIDRs in `spec.podCIDRs`.
 pub(crate) fn pod_ranges(report: &mut Report, object: &Value) {
     let path = Path::Root.child("spec");
     let ranges = items(at(object, &["spec"]), "podCIDRs").iter().filter_map(Value::as_str);

@@ -13,7 +13,7 @@ use crate::resource::ResourceDefinition;
 /// The API versions of the built-in kinds that have templates.
 const WORKLOAD_VERSIONS: [&str; 3] = ["v1", "apps/v1", "batch/v1"];
 
-/// The causes against a new object. Ratcheted rules apply to a workload's template, and not again to what is created from it.
+/// The validation errors of a new object. Ratcheted rules apply to a workload's template, but not again to the objects created from it.
 pub(super) fn on_create(report: Report, object: &Value) -> Vec<Cause> {
     let (mut causes, ratcheted) = report.into_parts();
     let controller = object::controller_of(object);
@@ -23,7 +23,7 @@ pub(super) fn on_create(report: Report, object: &Value) -> Vec<Cause> {
     causes
 }
 
-/// The causes against an update, without the ratcheted ones that the stored object has too.
+/// The validation errors of an update, except ratcheted ones that the stored object also has.
 pub(super) fn on_update(
     report: Report,
     definition: &ResourceDefinition,

@@ -1,4 +1,4 @@
-//! Collecting causes.
+//! Collection of field validation errors (the counterpart of Kubernetes' field.ErrorList and field.Path).
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{Cause, CauseReason};
 
-/// Where a field is. Made on the way down, written out only if something is wrong.
+/// A field path, built during traversal and formatted only on error.
 #[derive(Debug, Clone, Copy)]
 pub enum Path<'a> {
     /// The object.
@@ -45,7 +45,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// The causes found so far.
+/// The validation errors found so far.
 #[derive(Debug, Default)]
 pub struct Report {
     causes: Vec<Cause>,
@@ -53,7 +53,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// How many there are.
     pub(crate) fn count(&self) -> usize {
         self.causes.len()
     }
@@ -126,7 +125,7 @@ impl Report {
         );
     }
 
-    /// Something of Kubernetes that Podium does not do yet.
+    /// Rejects a Kubernetes feature that Podium does not implement yet.
     pub(crate) fn not_yet(&mut self, path: &Path<'_>) {
         self.forbidden(path, "not supported by Podium yet");
     }
@@ -143,14 +142,14 @@ impl Report {
         }
     }
 
-    /// One cause for each reason against a value.
+    /// Adds one invalid-value error per message.
     pub(crate) fn reasons(&mut self, path: &Path<'_>, value: &str, reasons: Vec<String>) {
         for reason in reasons {
             self.invalid(path, value, &reason);
         }
     }
 
-    /// A name must be there, and keep to a rule.
+    /// Requires a name that satisfies `rule`.
     pub(crate) fn name(&mut self, path: &Path<'_>, value: &Value, rule: fn(&str) -> Vec<String>) {
         match value.as_str().unwrap_or_default() {
             "" => self.required(path, ""),
@@ -158,14 +157,14 @@ impl Report {
         }
     }
 
-    /// A number that is there must be above zero.
+    /// Requires an optional number to be positive.
     pub(crate) fn positive(&mut self, path: &Path<'_>, value: &Value) {
         if value.as_i64().is_some_and(|number| number <= 0) {
             self.invalid(path, value.clone(), "must be greater than 0");
         }
     }
 
-    /// Of some fields, an object must have one and no more.
+    /// Requires exactly one of `fields` to be set.
     pub(crate) fn exactly_one(&mut self, path: &Path<'_>, object: &Value, fields: &[&str]) {
         let detail = format!("exactly one of {} must be set", fields.join(", "));
         match fields.iter().filter(|field| !object[**field].is_null()).count() {
@@ -175,21 +174,21 @@ impl Report {
         }
     }
 
-    /// A number that is there must not be below zero.
+    /// Requires an optional number to be non-negative.
     pub(crate) fn not_negative(&mut self, path: &Path<'_>, value: &Value) {
         if value.as_i64().is_some_and(|number| number < 0) {
             self.invalid(path, value.clone(), "must be greater than or equal to 0");
         }
     }
 
-    /// A text that is there must be one of these.
+    /// Requires an optional string to be one of `supported`.
     pub(crate) fn one_of(&mut self, path: &Path<'_>, value: &Value, supported: &[&str]) {
         if !value.is_null() && !value.as_str().is_some_and(|text| supported.contains(&text)) {
             self.not_supported(path, value, supported);
         }
     }
 
-    /// A value must be what it was.
+    /// Requires a value to be unchanged.
     pub(crate) fn immutable(&mut self, path: &Path<'_>, new: &Value, old: &Value) {
         if new != old {
             self.invalid(path, new.clone(), "field is immutable");
@@ -201,7 +200,7 @@ fn with(message: &str, detail: &str) -> String {
     if detail.is_empty() { message.to_owned() } else { format!("{message}: {detail}") }
 }
 
-/// The text in a field; empty when absent.
+/// The string in a field; empty when absent.
 pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or_default()
 }

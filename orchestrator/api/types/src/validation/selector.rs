@@ -1,11 +1,11 @@
-//! Label selectors, wherever they stand.
+//! Validation of label selectors.
 
 use serde_json::Value;
 
 use super::{Path, Report, items, metadata, text};
 use crate::names;
 
-/// A LabelSelector object, wherever it stands.
+/// Validates a LabelSelector object at any path.
 pub(crate) fn label_selector(report: &mut Report, path: &Path<'_>, object: &Value) {
     metadata::labels(report, &path.child("matchLabels"), &object["matchLabels"]);
     for (index, expression) in items(object, "matchExpressions").iter().enumerate() {

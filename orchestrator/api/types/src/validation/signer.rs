@@ -1,9 +1,9 @@
-//! Names of signers, wherever they stand.
+//! Validation of certificate signer names.
 
 use super::{Path, Report};
 use crate::names::{SUBDOMAIN_BYTES, dns_label};
 
-/// `example.com/signer`
+/// Validates a name such as `example.com/signer`.
 pub(crate) fn name(report: &mut Report, path: &Path<'_>, signer: &str) {
     if signer.is_empty() {
         return report.required(path, "");

@@ -14,7 +14,7 @@ use crate::resource::{Resource, of};
 use crate::schema::{FieldValidation, check};
 use crate::{kinds, strategy};
 
-/// The lines against an object that is made as the API makes it.
+/// Returns the validation errors of a new object, prepared as the API server would.
 fn refused(kind: &Resource, object: Value) -> Vec<String> {
     let object = prepared(kind, object);
     create(&kind.definition, &object).iter().map(ToString::to_string).collect()
@@ -59,7 +59,7 @@ fn service(spec: Value) -> Value {
 }
 
 #[test]
-fn good_objects_of_every_kind_are_taken() {
+fn valid_objects_of_every_kind_are_accepted() {
     let meta = json!({"name": "x", "namespace": "default"});
     let cluster = json!({"name": "x"});
     let good = [
@@ -115,7 +115,7 @@ fn good_objects_of_every_kind_are_taken() {
 }
 
 #[test]
-fn the_message_names_kind_group_name_and_every_field() {
+fn invalid_message_names_kind_group_name_and_every_field() {
     let object =
         json!({"metadata": {"name": "Bad_Name", "namespace": "default"}, "data": {"a/b": "1"}});
     let causes = create(&of("ConfigMap").definition, &object);
@@ -174,7 +174,7 @@ fn metadata_is_checked_for_every_kind() {
 }
 
 #[test]
-fn secrets_have_what_their_type_needs() {
+fn secret_requires_the_keys_of_its_type() {
     let secret = |kind: &str, data: Value| {
         refused(
             of("Secret"),
@@ -192,7 +192,7 @@ fn secrets_have_what_their_type_needs() {
     assert_eq!(secret("Opaque", json!({})), Vec::<String>::new());
 }
 
-/// Objects that are sometimes nearly right.
+/// Generates arbitrary specs, some of them nearly valid.
 fn spec() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(json!("a")),
@@ -255,7 +255,7 @@ proptest! {
         let object = |spec: Value| json!({"metadata": {"name": "a", "namespace": "b"}, "spec": spec});
         let mut objects = Vec::new();
         for spec in [spec, other] {
-            // Also what decoding would have refused: it must not bring the server down.
+            // Include objects that decoding would reject. They must not crash the server either.
             let mut object = check(&kind.kind, object(spec.clone()), FieldValidation::Ignore).map_or_else(|_| object(spec), |decoded| decoded.object);
             kind.rules().set_defaults(&mut object);
             let once = object.clone();

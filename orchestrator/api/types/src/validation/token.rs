@@ -1,16 +1,16 @@
-//! Requests for tokens: they only travel, so they have no rules of a kind.
+//! TokenRequest validation. The kind is never stored, so it has no resource rules.
 
 use serde_json::Value;
 
 use super::{Cause, Path, Report};
 use crate::object::at;
 
-/// The shortest life of a token, in seconds.
+/// The minimum token lifetime, in seconds.
 pub const SECONDS_MIN: i64 = 600;
-/// The longest that can be asked for, in seconds. What is given is shorter.
+/// The maximum lifetime that can be requested, in seconds. The issued lifetime is shorter.
 const SECONDS_MAX: i64 = 1 << 32;
 
-/// What speaks against a TokenRequest.
+/// Validates a TokenRequest.
 #[must_use]
 pub fn request(request: &Value) -> Vec<Cause> {
     let mut report = Report::default();

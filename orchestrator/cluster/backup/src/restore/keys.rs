@@ -1,20 +1,20 @@
-//! Which keys of a store are the cluster's, and which say something of the machines that it happens to run on.
+//! Classification of store keys for a restore: machine-specific state, cluster identity or ordinary objects.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
 
-/// To whom a key belongs.
+/// The restore category of a store key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyScope {
-    /// The new cluster's stay, and those of the backup are left out.
+    /// Machine-specific state. The new cluster's records are kept and the backup's are skipped.
     Machines,
-    /// Authorities, keys, and marks of what has happened once: exchanged all at once, at the end.
+    /// CAs, keys and one-time markers. They are replaced atomically at the end of the restore.
     Identity,
-    /// The new cluster's go, and those of the backup come.
+    /// Ordinary objects. The new cluster's are deleted and the backup's are written.
     Objects,
 }
 
-/// Keys that begin so are the machines'.
+/// Prefixes of machine-specific keys.
 const OF_MACHINES: [&str; 18] = [
     RESTORE_KEY,
     "/store/",
@@ -36,7 +36,7 @@ const OF_MACHINES: [&str; 18] = [
     "/registry/storage.k8s.io/volumeattachments/",
 ];
 
-/// See [`KeyScope`].
+/// Classifies a store key.
 #[must_use]
 pub fn belongs(key: &str) -> KeyScope {
     match key {
@@ -46,7 +46,7 @@ pub fn belongs(key: &str) -> KeyScope {
     }
 }
 
-/// Whether a cluster with this key is in use: it has something to run or to keep that no new one has.
+/// Whether this key shows that the cluster is in use: a workload or data that a new cluster would not have.
 #[must_use]
 pub fn shows_use(key: &str) -> bool {
     let Some(object) = ObjectKey::parse(key).filter(|_| belongs(key) == KeyScope::Objects) else {
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_with_anything_of_its_users_is_in_use() {
+    fn cluster_with_any_user_object_is_in_use() {
         let used = |key: &str| shows_use(&format!("/registry/{key}"));
         for key in [
             "core/namespaces/_/shop",

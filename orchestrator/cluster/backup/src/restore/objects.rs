@@ -1,4 +1,4 @@
-//! What is changed in the objects of a backup, because their machines are gone. Nothing is added or taken away that a quota counts.
+//! Rewriting of restored objects that refer to the old machines. Nothing that counts against a ResourceQuota is added or removed.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,19 @@ use crate::error::BackupError;
 use crate::format::{BackupManifest, Records, Volume, VolumeKind};
 use crate::wire::File;
 
-const LOST: &str = "the cluster was restored from a backup that does not have its bytes";
+const LOST: &str =
+    "the cluster was restored from a backup that does not contain this volume's data";
 
-/// A backup on its way to other machines.
+/// Rewrites a backup's objects for the target machines.
 #[derive(Debug)]
 pub struct ObjectRewriter<'a> {
-    /// By their handles, each with the machine that gets it.
+    /// Volumes by handle, each with its target machine.
     volumes: BTreeMap<&'a str, (&'a Volume, &'a str)>,
     taken: String,
 }
 
 impl<'a> ObjectRewriter<'a> {
-    /// `places`: of [`place`](super::place).
+    /// `places` is the result of [`place`](super::place).
     #[must_use]
     pub fn new(root: &'a BackupManifest, places: &'a BTreeMap<String, String>) -> Self {
         let placed =
@@ -36,7 +37,7 @@ impl<'a> ObjectRewriter<'a> {
         Self { volumes: root.volumes.iter().filter_map(placed).collect(), taken }
     }
 
-    /// The machine that gets a volume, and the file that it makes of it.
+    /// Returns a volume's target machine and the file to create there.
     #[must_use]
     pub fn file(&self, volume: &Volume) -> Option<(&'a str, File)> {
         let (_, machine) = self.volumes.get(volume.handle.as_str())?;
@@ -51,10 +52,7 @@ impl<'a> ObjectRewriter<'a> {
         ))
     }
 
-    /// What stands in the new store for a record of the backup: mostly itself.
-    ///
-    /// # Errors
-    /// It is no object, and should be one.
+    /// Returns the records to store for one backup record, usually the record itself. Fails if an object cannot be parsed.
     pub fn rewrite(&self, key: String, value: Bytes) -> Result<Records, BackupError> {
         let change: fn(&Self, Value) -> Vec<Value> =
             match ObjectKey::parse(&key).map(|it| it.resource) {
@@ -67,7 +65,8 @@ impl<'a> ObjectRewriter<'a> {
                 Some(_) | None => return Ok(vec![(key, value)]),
             };
         let read = serde_json::from_slice(&value).ok().filter(|it: &Value| it["spec"].is_object());
-        let read = read.ok_or_else(|| BackupError::Inconsistent(format!("{key} is no object")))?;
+        let read =
+            read.ok_or_else(|| BackupError::Inconsistent(format!("{key} is not a valid object")))?;
         let stored = |made: Value| {
             let key = match made["kind"] == "Allotment" {
                 true => object::key_of(resources::ALLOTMENTS, &made).storage_key(),
@@ -78,8 +77,8 @@ impl<'a> ObjectRewriter<'a> {
         Ok(change(self, read).into_iter().map(stored).collect())
     }
 
-    /// One that had not ended waits for a node again, as itself: no webhook has to answer for that, and one without an owner comes back too.
-    /// A daemon's was for its node alone.
+    /// Resets a non-terminal pod to Pending instead of recreating it, which needs no admission webhook and also restores bare pods.
+    /// DaemonSet pods are deleted, because they are tied to their node.
     fn pod(&self, mut pod: Value) -> Vec<Value> {
         if matches!(str_at(&pod, &["status", "phase"]), Some("Succeeded" | "Failed")) {
             return vec![pod];
@@ -108,7 +107,7 @@ impl<'a> ObjectRewriter<'a> {
         vec![volume]
     }
 
-    /// One that was not made yet is ordered anew by whoever wants it. One whose bytes are not in the backup is lost, and never made empty.
+    /// Drops an unprovisioned Allotment, which its owner recreates. One without data in the backup is marked Lost, never recreated empty.
     fn allotment(&self, mut allotment: Value) -> Vec<Value> {
         let phase = str_at(&allotment, &["status", "phase"]);
         let is_own = object::label(&allotment, crate::wire::LABEL).is_some();
@@ -130,7 +129,7 @@ impl<'a> ObjectRewriter<'a> {
         vec![allotment]
     }
 
-    /// It begins anew as the clone of a snapshot, which is made for it.
+    /// Restores a replicated volume as a clone of a snapshot created for the purpose.
     fn replicated(&self, mut record: Value) -> Vec<Value> {
         forget(&mut record["spec"], &["snapshot", "acceptedLoss"]);
         let found = self.volumes.get(object::name(&record)).map(|(volume, _)| *volume);
@@ -163,7 +162,7 @@ impl<'a> ObjectRewriter<'a> {
     }
 }
 
-/// No copy is made again under its number, and with an epoch no new one counts as in sync.
+/// Marks all replicas Lost, so that none is recreated under its ID. The non-zero epoch keeps new replicas from counting as in sync.
 fn lost_everywhere(mut record: Value) -> Vec<Value> {
     if object::list_at(&record, &["status", "inSync"]).is_empty()
         && !record["spec"]["madeFor"].is_null()
@@ -180,13 +179,13 @@ fn lost_everywhere(mut record: Value) -> Vec<Value> {
     vec![record]
 }
 
-/// The node that was chosen for a volume to come is gone.
+/// Clears the PVC's selected node, which no longer exists.
 fn claim(mut claim: Value) -> Vec<Value> {
     object::set_annotation(&mut claim, SELECTED_NODE, None);
     vec![claim]
 }
 
-/// The old cluster may still be there, and two in one folder of a bucket would remove each other's chunks.
+/// Suspends the BackupPlan. The original cluster may still run, and two clusters under one bucket prefix would prune each other's chunks.
 fn plan(mut plan: Value) -> Vec<Value> {
     plan["spec"]["suspend"] = json!(true);
     plan["status"] = json!({});

@@ -1,17 +1,14 @@
-//! Which machine gets which volumes. Those that were on one machine stay together: a pod may need several.
+//! Volume placement for a restore. Volumes from one machine stay together, because a pod may need several of them.
 
 use std::collections::BTreeMap;
 
 use crate::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
 
-/// By machine and disk, the bytes that are left for volumes.
+/// Free bytes for volumes, by machine and disk.
 pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// For each machine that had volumes, the one that gets them: as `wished`, or the one of the same name, or the one that has got fewest, so
-/// that what was apart stays apart.
-///
-/// # Errors
-/// For whose volumes there is no room.
+/// Maps each old machine with volumes to a target machine: the one in `wished`, else the one with the same name, else the one with the
+/// fewest assignments, so that separated volumes stay separated. Fails if a machine's volumes do not fit.
 pub fn place(
     root: &BackupManifest,
     mut rooms: FreeSpace,
@@ -22,7 +19,7 @@ pub fn place(
         groups.entry(&volume.node).or_default().push(volume);
     }
     if let Some(other) = wished.keys().find(|old| !groups.contains_key(old.as_str())) {
-        return Err(format!("the backup has no volumes of a machine {other}"));
+        return Err(format!("the backup has no volumes from machine {other}"));
     }
     let sum = |volumes: &[&Volume]| volumes.iter().map(|it| needs(it)).fold(0, u64::saturating_add);
     let mut groups = Vec::from_iter(groups);
@@ -43,8 +40,11 @@ pub fn place(
         });
         let (name, left) = best.map(|(name, left)| (name.clone(), left)).ok_or_else(|| {
             let (whom, mebibytes) = (wished.get(old), sum(&volumes) >> 20);
-            let whom = whom.map_or_else(|| "no machine has".to_owned(), |it| format!("{it} has no"));
-            format!("{whom} room for the volumes of {old}, {mebibytes} MiB, on the disks that they ask for")
+            let whom =
+                whom.map_or_else(|| "no machine has".to_owned(), |it| format!("{it} has no"));
+            format!(
+                "{whom} space for the volumes of {old}, {mebibytes} MiB, on the disks they require"
+            )
         })?;
         rooms.insert(name.clone(), left);
         places.insert(old.to_owned(), name);
@@ -52,7 +52,7 @@ pub fn place(
     Ok(places)
 }
 
-/// A replicated volume comes as a snapshot, of which its first copy is made.
+/// Returns the disk space needed. A replicated volume needs space for a snapshot and for the first replica cloned from it.
 fn needs(volume: &Volume) -> u64 {
     let written = volume.chunks.saturating_mul(CHUNK_BYTES as u64);
     match volume.sort {
@@ -62,7 +62,7 @@ fn needs(volume: &Volume) -> u64 {
     }
 }
 
-/// What is left of a machine's disks, if it takes these as it will: each on the disk with most room.
+/// Returns the free space left after placing each volume on the disk with the most free space, as the machine will.
 fn take(room: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
     let mut room = room.clone();
     for volume in volumes {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_together_stays_so_and_what_was_apart_too_while_there_is_room() {
+    fn placement_preserves_colocation_and_spread_if_space_allows() {
         let volumes = [("a", 5), ("a", 5), ("b", 3)];
         assert_eq!(placed(&volumes, &[("x", 100), ("y", 9)], &[]), "a>x b>y");
         assert_eq!(placed(&volumes, &[("x", 100), ("y", 2)], &[]), "a>x b>x");
@@ -108,13 +108,13 @@ mod tests {
         assert_eq!(placed(&volumes, &[("x", 100), ("y", 20)], &[("b", "x")]), "a>y b>x");
         assert!(
             placed(&volumes, &[("x", 9), ("y", 9)], &[])
-                .starts_with("no machine has room for the volumes of a")
+                .starts_with("no machine has space for the volumes of a")
         );
         assert!(
-            placed(&volumes, &[("x", 100), ("y", 9)], &[("a", "y")]).starts_with("y has no room")
+            placed(&volumes, &[("x", 100), ("y", 9)], &[("a", "y")]).starts_with("y has no space")
         );
         assert!(
-            placed(&volumes, &[("x", 100)], &[("c", "x")]).contains("no volumes of a machine c")
+            placed(&volumes, &[("x", 100)], &[("c", "x")]).contains("no volumes from machine c")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Backups from the writer to the reader: through a bucket that checks signatures, and through a file.
+//! Round-trip tests of the backup writer and reader, through a mock S3 bucket that checks signatures and through a file.
 
 mod extended;
 mod minio;
@@ -17,11 +17,11 @@ use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 const MIB: u64 = CHUNK_BYTES as u64;
 
-/// What is backed up.
+/// The data to back up.
 #[derive(Clone)]
 struct Cluster {
     state: BTreeMap<String, Bytes>,
-    /// Of a volume of a TiB.
+    /// Chunks of a 1 TiB volume.
     parts: Vec<(u64, Vec<u8>)>,
 }
 
@@ -43,7 +43,7 @@ impl Cluster {
         Self { state: state.map(|(key, value)| (key, value.into())).collect(), parts }
     }
 
-    /// All but the root.
+    /// Writes everything except the root.
     async fn write(&self, writer: &mut Writer<'_>, revision: u64) -> BackupManifest {
         let (mut root, mut index) = (
             BackupManifest { taken: 1_800_000_000, revision, ..BackupManifest::default() },
@@ -108,7 +108,7 @@ impl Fixture {
         writer
     }
 
-    /// Its name, and how many objects it has added.
+    /// Returns the backup's name and the number of objects added.
     async fn back_up(&self, cluster: &Cluster, revision: u64) -> (String, usize) {
         let (before, mut writer) = (self.server.with(|it| it.len()), self.writer().await);
         let root = cluster.write(&mut writer, revision).await;
@@ -126,7 +126,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_cluster_that_was_built_anew_prunes_nothing_in_the_folder_of_the_old_one() {
+async fn rebuilt_cluster_does_not_prune_old_clusters_prefix() {
     let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(1));
     let (old, _) = place.back_up(&cluster, 9000).await;
     let (own, _) = place.back_up(&cluster, 10).await;
@@ -135,7 +135,7 @@ async fn a_cluster_that_was_built_anew_prunes_nothing_in_the_folder_of_the_old_o
 }
 
 #[tokio::test]
-async fn a_backup_costs_what_has_changed_and_zeroes_cost_nothing() {
+async fn backup_stores_only_changed_nonzero_chunks() {
     let (place, first) = (Fixture::new(s3::SECRET), Cluster::of(500));
     let (name, objects) = place.back_up(&first, 9).await;
     assert!(objects > 15, "{objects}");
@@ -152,7 +152,7 @@ async fn a_backup_costs_what_has_changed_and_zeroes_cost_nothing() {
 }
 
 #[tokio::test]
-async fn who_has_the_bucket_reads_nothing_and_changes_nothing_unnoticed() {
+async fn bucket_contents_are_encrypted_and_tampering_is_detected() {
     let place = Fixture::new(s3::SECRET);
     place.back_up(&Cluster::of(3), 1).await;
     let rehearse = async || place.reader().rehearse(&place.reader().root(None).await?).await;
@@ -173,7 +173,7 @@ async fn who_has_the_bucket_reads_nothing_and_changes_nothing_unnoticed() {
 }
 
 #[tokio::test]
-async fn old_backups_go_with_what_only_they_need_unless_one_that_stays_cannot_be_read() {
+async fn pruning_deletes_old_data_unless_kept_backup_is_unreadable() {
     let (place, mut cluster) = (Fixture::new(s3::SECRET), Cluster::of(3));
     let (_, objects) = place.back_up(&cluster, 1).await;
     cluster.parts[0].1 = vec![2; 9];
@@ -194,7 +194,7 @@ async fn old_backups_go_with_what_only_they_need_unless_one_that_stays_cannot_be
 }
 
 #[tokio::test]
-async fn a_volume_that_cannot_be_read_keeps_its_last_backup() {
+async fn unreadable_volume_keeps_its_last_backup() {
     let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(3));
     place.back_up(&cluster, 1).await;
     for revision in [2, 3] {
@@ -213,14 +213,14 @@ async fn a_volume_that_cannot_be_read_keeps_its_last_backup() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_told_without_the_signature() {
+async fn s3_error_omits_request_signature() {
     let error = Fixture::new("another").reader().names().await.expect_err("refused");
-    assert_eq!(error.to_string(), "the bucket answers 403 SignatureDoesNotMatch about backups/");
+    assert_eq!(error.to_string(), "the bucket returned 403 SignatureDoesNotMatch for backups/");
 }
 
-/// As the first version with backups has written it. It is never written anew.
+/// The fixture holds the first archive format and must never be regenerated.
 #[tokio::test]
-async fn the_file_of_the_first_version_is_read_and_this_version_names_chunks_alike() {
+async fn v1_archive_is_readable_and_chunk_ids_are_stable() {
     let (key, cluster) = (Key::new([1; 32]), Cluster::of(3));
     let (sink, mut entries) = tokio::sync::mpsc::channel::<Vec<u8>>(64);
     let mut writer = Writer::new(&key, &sink);

@@ -1,6 +1,6 @@
-//! A server that speaks enough of S3 for the bucket `backups`, and takes only what is signed (Signature Version 4, in the query).
+//! Mock S3 server for the bucket `backups`. It accepts only presigned requests (Signature Version 4).
 //!
-//! It is written from the specification, and shares nothing with the client. The rig's story has it too.
+//! It is written from the specification and shares no code with the client. The end-to-end tests use it too.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -12,9 +12,9 @@ use ring::hmac;
 
 pub(crate) const ACCESS_KEY: &str = "AKIDEXAMPLE";
 pub(crate) const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
-/// So few that every list has several pages.
+/// Page size, small enough that every listing is paginated.
 const PAGE: usize = 7;
-/// One request in so many is asked to come again.
+/// One in this many requests gets a retryable error.
 const BUSY: u64 = 23;
 /// Listings use these in turn: Amazon's, Google Cloud Storage's, and none.
 const NAMESPACES: [&str; 3] = [
@@ -29,7 +29,7 @@ struct BucketState {
     requests: u64,
 }
 
-/// It serves until the process ends.
+/// Serves until the process exits.
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
@@ -50,7 +50,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Looks at the objects, or changes them.
+    /// Reads or modifies the stored objects.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut BTreeMap<String, Vec<u8>>) -> T) -> T {
         work(&mut self.stored().objects)
     }

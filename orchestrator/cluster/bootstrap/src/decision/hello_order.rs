@@ -1,35 +1,35 @@
-//! What counts as having heard a machine.
+//! Peer reachability tracking from bootstrap hellos.
 //!
-//! Every machine asks every other, with its own hello, and is answered with the other's. A machine that was asked and has
-//! answered is heard; one that only asks is not, because its answers may not come through, but what it says is news about
-//! itself if it is heard already. Hellos come by two ways and may overtake each other, so they are counted.
+//! Every machine sends its hello to every peer and receives the peer's hello in response. Only a response makes a peer reachable, because
+//! connectivity may be one-way. A request only updates the state of a known peer. Hellos arrive over two connections and may be reordered,
+//! so they carry sequence numbers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Fingerprint, Hello, ReceivedHello};
 
-/// What is remembered of other machines; those heard the longest ago make room.
+/// Maximum number of tracked peers. The least recently seen is evicted.
 const HEARD_MAX: usize = 256;
 
-/// Where a hello stands among all that a machine has said.
+/// The sequence number of a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloSequence {
-    /// Random, per run of the program.
+    /// Random per process start.
     pub epoch: u64,
-    /// Counts the hellos of the run.
+    /// Number of hellos since the process started.
     pub count: u64,
 }
 
-/// See the module.
+/// Tracks the latest hello sequence number of each peer.
 #[derive(Clone, Debug, Default)]
 pub struct HelloTracker {
     orders: BTreeMap<Fingerprint, HelloSequence>,
 }
 
 impl HelloTracker {
-    /// Takes a hello of the machine that has proven `key`, into the hellos that were heard. `asked`: it is the answer to one of
-    /// this machine's own. Says whether that is news.
+    /// Records a hello from the peer authenticated as `key`. `asked` means that it is a response to this machine's hello. Returns whether
+    /// anything changed.
     pub fn hear(
         &mut self,
         heard: &mut BTreeMap<Fingerprint, ReceivedHello>,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_is_heard_and_an_older_hello_is_no_news() {
+    fn only_responses_add_peers_and_stale_hellos_are_ignored() {
         let (mut hearing, mut heard) = (HelloTracker::default(), BTreeMap::new());
         let mut hear = |name: &str, count, asked, at| {
             let (key, hello) = hello(name);

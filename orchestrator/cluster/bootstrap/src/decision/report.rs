@@ -1,26 +1,25 @@
-//! What the console says while machines look for each other.
+//! Console status lines for cluster bootstrap and lost quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BootstrapState, ClusterId, DecisionInputs, Fingerprint, Hello, MemberSet};
 
-/// A console's line holds so many names; more are counted.
+/// Maximum number of names in a line. The rest are shown as a count.
 const NAMES_MAX: usize = 8;
 
-/// How a cluster stands that has been formed, as one of its members sees it.
+/// One member's view of an existing cluster's quorum.
 #[derive(Clone, Debug)]
 pub struct Quorum<'a> {
-    /// Which cluster.
     pub cluster: ClusterId,
     /// This machine.
     pub me: Fingerprint,
-    /// Its voters, by key.
+    /// Voter names, by key.
     pub voters: &'a BTreeMap<Fingerprint, String>,
-    /// Whom this machine hears.
+    /// Reachable peers.
     pub seen: &'a BTreeSet<Fingerprint>,
 }
 
-/// Why a formed cluster does not serve, in one line: who is missing.
+/// Explains in one line why the cluster is unavailable, naming the missing voters.
 #[must_use]
 pub fn quorum(quorum: &Quorum<'_>) -> String {
     let missing = quorum
@@ -35,7 +34,7 @@ pub fn quorum(quorum: &Quorum<'_>) -> String {
     }
 }
 
-/// The line for a situation.
+/// Returns the bootstrap status line.
 pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
     match situation.standing {
         BootstrapState::Blank { accepted: None } => blank(situation, choice),
@@ -49,7 +48,7 @@ pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Finger
     }
 }
 
-/// Two clusters with one token: nothing that machines could settle.
+/// Reports two clusters sharing one token, which cannot be resolved automatically.
 #[must_use]
 pub fn conflict(situation: &DecisionInputs<'_>) -> Option<String> {
     let mine = situation.standing.cluster()?;
@@ -96,7 +95,7 @@ fn blank(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>)
     line
 }
 
-/// Everybody, this machine first.
+/// Lists the candidate machines, this one first.
 fn who(situation: &DecisionInputs<'_>) -> String {
     let me = format!("{} (me)", situation.me.name);
     let others = situation.founders().map(|(_, hello)| hello.machine.name.clone());
@@ -104,7 +103,7 @@ fn who(situation: &DecisionInputs<'_>) -> String {
     list(all.iter().map(String::as_str)).unwrap_or_default()
 }
 
-/// The first thing that keeps a cluster from forming although machines are there.
+/// Returns the first problem among the reachable machines that blocks bootstrap.
 fn obstacle(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     another_config(situation)
         .or_else(|| one_name(situation))
@@ -134,7 +133,7 @@ fn one_name(situation: &DecisionInputs<'_>) -> Option<String> {
     None
 }
 
-/// Somebody has accepted a set with this machine, or with machines that nobody hears.
+/// Reports a peer whose accepted set includes a machine that it cannot reach.
 fn stuck(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     situation.seen().find_map(|(key, hello)| {
         let BootstrapState::Blank { accepted: Some(set) } = &hello.standing else { return None };

@@ -1,4 +1,4 @@
-//! Machines in a model: links that are cut and healed, hellos and proposals that are lost, power cuts, new disks.
+//! Model-based bootstrap tests with partitions, lost messages, power loss and disk replacement.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,11 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// One slot: a machine with a disk.
+/// A simulated machine with its disk.
 #[derive(Clone, Debug)]
 struct Slot {
     machine: MachineIdentity,
-    /// On the disk.
+    /// Persisted on disk.
     standing: BootstrapState,
     /// In memory.
     heard: BTreeMap<Fingerprint, ReceivedHello>,
@@ -23,19 +23,19 @@ struct Slot {
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// Everybody decides, with hellos of everybody who is reachable; `lost` counts through what does not arrive.
+    /// All machines exchange hellos with reachable peers and decide. `lost` selects the dropped messages.
     Round {
         lost: u8,
     },
     /// One machine decides and acts.
     Turn(usize),
-    /// One hello from one to another.
+    /// Delivers one hello between two machines.
     Hello(usize, usize),
     Cut(usize, usize),
     Heal(usize, usize),
     Off(usize),
     On(usize),
-    /// A blank disk in place of the old.
+    /// Replaces a machine's disk with a blank one.
     NewDisk(usize),
     Wait,
 }
@@ -47,7 +47,7 @@ struct Model {
     now: Duration,
     ids: u128,
     disks: u64,
-    /// Clusters that somebody has initialised, with their sets.
+    /// Initialised clusters and their member sets.
     formed: BTreeMap<ClusterId, MemberSet>,
 }
 
@@ -203,7 +203,7 @@ impl Model {
         }
     }
 
-    /// Not the last disk of a cluster: whoever takes that away has no cluster any more.
+    /// Replaces a disk, unless it is a cluster's last, which would destroy the cluster.
     fn new_disk(&mut self, at: usize) {
         let last = self.formed.values().any(|set| {
             let left = |(index, it): (usize, &Slot)| {
@@ -225,7 +225,7 @@ impl Model {
         };
     }
 
-    /// What must hold after every step.
+    /// Checks the invariants that hold after every step.
     fn check(&self) {
         let sets: Vec<_> = self.formed.values().collect();
         for (index, one) in sets.iter().enumerate() {
@@ -284,7 +284,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_two_clusters_whatever_happens_and_one_when_all_is_well_again(
+    fn bootstrap_never_splits_and_completes_after_faults_heal(
         events in prop::collection::vec(event(false), 0..60),
     ) {
         let mut model = Model::new(3, 3);
@@ -298,7 +298,7 @@ proptest! {
     }
 
     #[test]
-    fn replaced_disks_never_form_beside_a_cluster(
+    fn replaced_disks_never_bootstrap_a_second_cluster(
         events in prop::collection::vec(event(true), 0..80),
     ) {
         let mut model = Model::new(3, 3);
@@ -310,7 +310,7 @@ proptest! {
     }
 
     #[test]
-    fn more_machines_than_expected_never_share_two_clusters(
+    fn surplus_machines_never_form_overlapping_clusters(
         events in prop::collection::vec(event(true), 0..80),
     ) {
         let mut model = Model::new(5, 3);
@@ -353,7 +353,7 @@ fn three_blank_machines_form_one_cluster_and_a_fourth_joins_it() {
 }
 
 #[test]
-fn only_members_are_asked_for_a_place_while_one_is_heard() {
+fn join_prefers_members_over_workers() {
     let mut model = Model::new(4, 3);
     let cluster = ClusterId(8);
     model.slots[0].standing = BootstrapState::Worker(cluster);
@@ -367,7 +367,7 @@ fn only_members_are_asked_for_a_place_while_one_is_heard() {
 }
 
 #[test]
-fn a_chain_without_its_third_link_never_forms() {
+fn bootstrap_requires_full_connectivity() {
     for middle in 0..3 {
         let mut model = Model::new(3, 3);
         model.step(&Event::Cut((middle + 1) % 3, (middle + 2) % 3));
@@ -381,7 +381,7 @@ fn a_chain_without_its_third_link_never_forms() {
 }
 
 #[test]
-fn a_proposer_that_dies_half_way_finishes_when_it_is_back() {
+fn crashed_proposer_completes_bootstrap_after_restart() {
     let mut model = Model::new(3, 3);
     let proposer = lowest(&model);
     let accepted = |it: &Slot| matches!(it.standing, BootstrapState::Blank { accepted: Some(_) });
@@ -391,7 +391,7 @@ fn a_proposer_that_dies_half_way_finishes_when_it_is_back() {
             model.step(&Event::Hello(from, to));
         }
     }
-    // Only the proposal to one of the others arrives.
+    // Only one peer receives the proposal.
     model.step(&Event::Turn(proposer));
     model.step(&Event::Cut(proposer, other));
     model.step(&Event::Turn(proposer));
@@ -419,7 +419,7 @@ fn two_new_disks_wait_for_the_third_and_then_join_its_cluster() {
 }
 
 #[test]
-fn an_acceptance_that_can_never_be_complete_is_let_go() {
+fn accepted_set_is_released_when_it_cannot_complete() {
     let mut model = Model::new(3, 3);
     let set = MemberSet::new(ClusterId(7), (1..=3).map(machine));
     model.slots[0].standing = BootstrapState::Blank { accepted: Some(set) };
@@ -430,7 +430,7 @@ fn an_acceptance_that_can_never_be_complete_is_let_go() {
 }
 
 #[test]
-fn only_a_free_machine_of_the_set_accepts_and_only_from_its_lowest_key() {
+fn proposal_needs_uncommitted_member_and_lowest_key_sender() {
     let mut model = Model::new(3, 3);
     rounds(&mut model, 1);
     let set = MemberSet::new(ClusterId(7), (1..=3).map(machine));
@@ -459,7 +459,7 @@ fn only_a_free_machine_of_the_set_accepts_and_only_from_its_lowest_key() {
 }
 
 #[test]
-fn an_operator_has_fewer_machines_form_a_cluster_and_the_others_join_it() {
+fn operator_override_bootstraps_fewer_machines_and_rest_join() {
     let mut model = Model::new(4, 3);
     model.slots[3].on = false;
     let keys = |model: &Model, of: &[usize]| -> BTreeSet<Fingerprint> {
@@ -492,7 +492,7 @@ fn an_operator_has_fewer_machines_form_a_cluster_and_the_others_join_it() {
 }
 
 #[test]
-fn the_console_says_who_is_missing() {
+fn console_reports_missing_machines() {
     let mut model = Model::new(3, 3);
     assert_eq!(model.decide(0).report, "1 of 3: n1 (me); waiting for 2 more");
     model.step(&Event::Off(2));
@@ -519,19 +519,19 @@ fn the_console_says_who_is_missing() {
 }
 
 #[test]
-fn who_expects_nobody_is_not_among_the_first() {
+fn join_only_machine_is_not_an_initial_member() {
     let mut model = Model::new(2, 0);
     rounds(&mut model, 5);
     assert!(model.formed.is_empty());
     assert_eq!(model.decide(0).report, "waiting for a cluster to join");
-    // What it has heard of the other is still that it only joins.
+    // The peer's latest hello still marks it as join-only.
     model.expect = 2;
     let decision = model.decide(0);
     assert_eq!((decision.choice, &*decision.report), (None, "1 of 2: n1 (me); waiting for 1 more"));
 }
 
 #[test]
-fn the_console_says_what_stands_in_the_way() {
+fn console_reports_bootstrap_blockers() {
     let mut model = Model::new(3, 3);
     model.slots[1].machine.name = "n1".to_owned();
     rounds(&mut model, 3);
@@ -554,7 +554,7 @@ fn the_console_says_what_stands_in_the_way() {
 }
 
 #[test]
-fn the_console_says_which_members_a_quorum_lacks() {
+fn console_reports_voters_missing_from_quorum() {
     let all = [1, 2, 3].map(machine);
     let voters = all.iter().map(|it| (it.fingerprint(), it.name.clone())).collect();
     let me = all[0].fingerprint();

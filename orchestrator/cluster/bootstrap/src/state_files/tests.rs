@@ -1,4 +1,4 @@
-//! What is known after writes, and after power cuts.
+//! Tests of membership file persistence and power-loss safety.
 
 use futures::executor::block_on;
 use podium_store::disk::memory::MemoryDisk;
@@ -25,7 +25,7 @@ fn accepted(set: Option<MemberSet>) -> BootstrapState {
 }
 
 #[test]
-fn what_was_accepted_is_known_after_a_power_cut_until_it_is_released() {
+fn accepted_set_survives_power_loss_until_released() {
     let (disk, files) = files();
     let read = || {
         let after = StateFiles::new(Arc::new(disk.after_power_cut()));
@@ -40,7 +40,7 @@ fn what_was_accepted_is_known_after_a_power_cut_until_it_is_released() {
 }
 
 #[test]
-fn a_member_stays_one_wherever_the_power_was_cut() {
+fn member_state_survives_power_loss_at_any_step() {
     let (_, files) = files();
     block_on(files.accept(&set())).expect("accepted");
     for _ in 0..2 {
@@ -52,7 +52,7 @@ fn a_member_stays_one_wherever_the_power_was_cut() {
 }
 
 #[test]
-fn a_worker_keeps_its_place() {
+fn worker_join_state_is_persisted() {
     let (_, files) = files();
     let joined = JoinResponse {
         cluster: ClusterId(u128::MAX),
@@ -67,7 +67,7 @@ fn a_worker_keeps_its_place() {
 }
 
 #[test]
-fn a_worker_becomes_a_member_when_it_has_the_log_and_a_member_a_worker_when_it_leaves() {
+fn worker_becomes_member_with_log_and_worker_after_leaving() {
     let joined = JoinResponse {
         cluster: ClusterId(7),
         authority_pem: "pem".to_owned(),
@@ -100,7 +100,7 @@ fn a_worker_becomes_a_member_when_it_has_the_log_and_a_member_a_worker_when_it_l
 }
 
 #[test]
-fn an_accepted_set_of_the_first_version_is_read_for_ever() {
+fn v1_accepted_set_stays_readable() {
     let (disk, files) = files();
     block_on(files.accept(&set())).expect("accepted");
     let bytes = block_on(files.contents(ACCEPTED)).expect("read").expect("the file");
@@ -117,7 +117,7 @@ fn an_accepted_set_of_the_first_version_is_read_for_ever() {
 }
 
 #[test]
-fn what_a_version_that_landed_has_written_is_read_for_ever() {
+fn files_from_released_versions_stay_readable() {
     let (disk, files) = files();
     let joined =
         r#"{"cluster": 7, "authority_pem": "pem", "pods": "10.244.3.0/24", "voters": [[9]]}"#;

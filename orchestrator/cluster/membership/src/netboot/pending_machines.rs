@@ -1,6 +1,7 @@
-//! Machines that call out for a config: each becomes a Machine that waits, and is given the cluster's secrets when that is approved.
+//! Approval of network-booted machines. Each machine that requests a config becomes a pending Machine and receives the cluster's secrets
+//! once approved.
 //!
-//! All that one says is a stranger's word. An approval is for the key that stood in the Machine then, and for no other.
+//! Everything such a machine reports is untrusted. An approval applies only to the key recorded in the Machine at that time.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,34 +28,34 @@ use tokio::task::JoinHandle;
 
 use super::{IMAGE, datagrams, first_v4};
 
-/// Of the token that a machine is given: it installs itself in minutes, and may stop at its firmware's menu afterwards.
+/// Lifetime of a machine's join token. Installation takes minutes, but the machine may then stop at its firmware menu.
 const TOKEN_LIFE: SignedDuration = SignedDuration::from_hours(24);
-/// Of what a machine says of its hardware.
+/// Maximum length of a machine's hardware description.
 const HARDWARE_LETTERS_MAX: usize = 1000;
-/// After a call, in which the same machine is not heard.
+/// Minimum interval between handled announcements from one machine.
 const PAUSE: Duration = Duration::from_secs(2);
-/// The same, after it has come with another key: a stranger could have a new one for each call.
+/// Longer interval after a key change, because an attacker could use a new key for each announcement.
 const PAUSE_AFTER_REPLACING: Duration = Duration::from_secs(20);
 
-/// A voter that lets them in.
+/// A voter's handler for pending machines.
 pub(super) struct ApprovalHandler {
     pub(super) client: SharedClient,
     pub(super) state: Arc<dyn StoreHandle>,
     pub(super) addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Its own, as it was written.
+    /// The original text of this voter's machine config.
     pub(super) config: String,
 }
 
-/// What is done about a call.
+/// The action to take for an announcement.
 #[derive(Debug, PartialEq, Eq)]
 enum NextAction {
     Nothing,
-    /// Its Machine is to say so, and not to be approved.
+    /// Record the machine as pending and unapproved.
     Note,
     Admit,
 }
 
-/// `known`: the Machine of the name that it says it has.
+/// `known` is the existing Machine with the reported name.
 fn plan(
     known: Option<&MachineSpec>,
     seen: &PendingMachine,
@@ -62,9 +63,9 @@ fn plan(
 ) -> NextAction {
     match known.map(|spec| spec.newcomer.as_ref().filter(|_| spec.waits())) {
         None if waiting() < WAITING_MAX => NextAction::Note,
-        // There is no room, or the name is a member's.
+        // Too many machines are pending, or the name belongs to a joined machine.
         None | Some(None) => NextAction::Nothing,
-        // One that has rebooted has another key, and the same address. Who is elsewhere does not get to take its name.
+        // A rebooted machine has a new key but the same address. A machine at another address cannot take over the name.
         Some(Some(known)) if known.fingerprint != seen.fingerprint => {
             if known.address == seen.address { NextAction::Note } else { NextAction::Nothing }
         }
@@ -74,7 +75,7 @@ fn plan(
 }
 
 impl ApprovalHandler {
-    /// Returns only if it cannot listen.
+    /// Serves announcements. Returns only on a socket error.
     pub(super) async fn run(self, link: &str) -> anyhow::Result<()> {
         let socket = datagrams(link, PORT)?;
         socket.set_nonblocking(true)?;
@@ -92,7 +93,7 @@ impl ApprovalHandler {
             busy.entry(from.ip()).or_insert_with(|| {
                 tokio::spawn(async move {
                     if let Err(error) = desk.answer(&end, address).await {
-                        tracing::debug!(%address, "a call was not answered: {error:#}");
+                        tracing::debug!(%address, "cannot handle a machine's config request: {error:#}");
                     }
                     tokio::time::sleep(PAUSE).await;
                 })
@@ -108,7 +109,7 @@ impl ApprovalHandler {
             maintenance::ask(session, &MaintenanceRequest::Describe, &[]),
         );
         let MaintenanceResponse::Description(description) = said.await?? else {
-            bail!("it does not say what it is");
+            bail!("the machine did not return its description");
         };
         let (name, hardware) = (description.hostname.clone(), hardware(&description));
         let mut seen = PendingMachine {
@@ -151,7 +152,7 @@ impl ApprovalHandler {
         Ok(())
     }
 
-    /// Why the machine does not take its config, if it does not. That another voter was faster is no refusal.
+    /// Sends the image and config. Returns the machine's reason if it rejects them. Losing a race with another voter is not a rejection.
     async fn admit(
         &self,
         end: &MaintenanceEndpoint,
@@ -162,7 +163,8 @@ impl ApprovalHandler {
         let name = object::name(machine);
         let own = first_v4(&self.addresses).context("this machine has no address")?;
         let config = document::for_newcomer(&self.config, name, own.into());
-        let (mut config, mut secret) = (config.context("the config boots nobody")?, [0; 32]);
+        let (mut config, mut secret) =
+            (config.context("the machine config does not enable network boot")?, [0; 32]);
         getrandom::fill(&mut secret)?;
         config.cluster.join_token = Some(URL_SAFE_NO_PAD.encode(secret));
         let text = config.to_yaml()?;
@@ -188,7 +190,7 @@ impl ApprovalHandler {
     }
 }
 
-/// What lets this one machine in, however old the config's token is. It goes with the Machine.
+/// Builds a single-use JoinToken, owned by the Machine, that works even if the config's token has expired.
 fn token_for(machine: &Value, token: &JoinToken, now: Timestamp) -> Value {
     let (name, uid) = (object::name(machine), object::uid(machine));
     let owner = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "name": name, "uid": uid});
@@ -217,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_key_that_was_approved_is_admitted_and_no_member_is_touched() {
+    fn only_approved_key_is_admitted_and_members_are_untouched() {
         let with = |fingerprint: &str, approved| PendingMachine {
             fingerprint: fingerprint.to_owned(),
             approved,

@@ -1,6 +1,6 @@
-//! Serves firmware: says which file to boot ([`podium_link::pxe`]), and sends it by TFTP or HTTP.
+//! PXE server: advertises the boot file ([`podium_link::pxe`]) and serves it over TFTP or HTTP.
 //!
-//! On threads of their own, which wait for disks and for firmware: the node's two are for the cluster.
+//! It uses dedicated threads, so that waiting for disks and firmware does not block the node's two runtime threads.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
@@ -19,18 +19,18 @@ use tokio::sync::{Semaphore, watch};
 
 use super::{datagrams, first_v4, on_link};
 
-/// Plain HTTP: firmware knows no authority of ours, and looks at the image's own signature.
+/// Plain HTTP, because firmware does not know the cluster CA and verifies the image's signature instead.
 const HTTP_PORT: u16 = 6446;
-/// A rack that is switched on at once. Who finds no place asks again.
+/// Maximum concurrent transfers, enough for a rack powered on at once. Further clients retry.
 const TRANSFERS_MAX: usize = 32;
-/// Until a packet is taken for lost, and how often it is sent.
+/// Retransmission timeout.
 const SILENCE: Duration = Duration::from_secs(1);
 const TRIES: u32 = 6;
-/// For a whole transfer: slow firmware needs a minute.
+/// Timeout for a whole transfer. Slow firmware needs a minute.
 const PATIENCE: Duration = Duration::from_secs(600);
 const HEAD_BYTES_MAX: u64 = 4096;
 
-/// The file, and the places of those who get it.
+/// The image file and the semaphore that limits transfers.
 #[derive(Clone)]
 struct Image {
     file: Arc<File>,
@@ -38,7 +38,7 @@ struct Image {
     places: Arc<Semaphore>,
 }
 
-/// From now on, for as long as the process lives.
+/// Starts the server threads, which run until the process exits.
 pub(super) fn serve(
     link: &str,
     file: File,
@@ -55,7 +55,7 @@ pub(super) fn serve(
                 return;
             };
             let everybody = SocketAddr::from((Ipv4Addr::BROADCAST, CLIENT_PORT));
-            // What is lost is asked for again.
+            // The client retries if the response is lost.
             let _ = socket.send_to(&answer, if port == Port::Dhcp { everybody } else { from });
         })?;
     }
@@ -100,7 +100,7 @@ fn hear(
 }
 
 impl Image {
-    /// Runs a transfer, if there is a place for it. It says whether the file has arrived.
+    /// Runs a transfer on a new thread if a slot is free. The closure returns whether the file was delivered.
     fn beside(
         &self,
         to: SocketAddr,
@@ -110,9 +110,9 @@ impl Image {
         let image = self.clone();
         let _ = spawn(move || {
             match send(&image) {
-                Ok(true) => tracing::info!("{} was given the image", to.ip()),
+                Ok(true) => tracing::info!("sent the boot image to {}", to.ip()),
                 Ok(false) => {}
-                Err(error) => tracing::debug!(%to, %error, "the image was not sent"),
+                Err(error) => tracing::debug!(%to, %error, "cannot send the boot image"),
             }
             drop(place);
         });
@@ -147,7 +147,7 @@ impl Image {
                 {
                     Ok(Some(true)) => tries = 0,
                     Ok(Some(false)) => {}
-                    // So firmware ends the request by which it asks for the size.
+                    // Firmware aborts like this when it only queries the file size.
                     Ok(None) => return Ok(false),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                     Err(error) => return Err(error),

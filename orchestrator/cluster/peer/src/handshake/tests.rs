@@ -1,19 +1,18 @@
-//! What machines say to each other, in the bytes in which versions that landed say it. It never changes: a new shape is a new variant behind
-//! all others.
+//! Wire compatibility tests for the discovery protocol. Released encodings never change: a new layout is a new variant appended at the end.
 
 use podium_bootstrap::{BootstrapState, ClusterId};
 use serde::de::DeserializeOwned;
 
 use super::*;
 
-/// A value that is said as these bytes, and understood from them.
+/// Asserts that a value encodes to and decodes from these bytes.
 #[track_caller]
 fn check<T: Serialize + DeserializeOwned>(value: &T, golden: &[&[u8]]) {
     let bytes = |value: &T| postcard::to_stdvec(value).expect("bytes").escape_ascii().to_string();
     let (golden, said) = (golden.concat(), golden.concat().escape_ascii().to_string());
-    assert_eq!(bytes(value), said, "it is said in another way");
+    assert_eq!(bytes(value), said, "the encoding differs from the golden bytes");
     let heard: T = postcard::from_bytes(&golden).expect("understood");
-    assert_eq!(bytes(&heard), said, "it is understood as something else");
+    assert_eq!(bytes(&heard), said, "the golden bytes decode to a different value");
 }
 
 const KEY: [u8; 32] = [b'k'; 32];
@@ -40,7 +39,7 @@ fn hello(standing: BootstrapState, choice: Option<BTreeSet<Fingerprint>>) -> Box
 }
 
 #[test]
-fn what_machines_ask_stays_as_it_is() {
+fn request_encoding_is_stable() {
     let (standing, choice) =
         (BootstrapState::Blank { accepted: None }, Some([Fingerprint(KEY)].into()));
     let (seen, chosen): (&[u8], &[u8]) = (b"\x03\0\0\x01", b"\x02n2\x01\x01");
@@ -62,7 +61,7 @@ fn what_machines_ask_stays_as_it_is() {
 }
 
 #[test]
-fn what_machines_answer_stays_as_it_is() {
+fn response_encoding_is_stable() {
     check(&Reply::V1(ReplyV1::Accepted), &[b"\0\x01"]);
     check(&Reply::V1(ReplyV1::Refused("m".to_owned())), &[b"\0\x02\x01m"]);
     let joined = JoinResponse {

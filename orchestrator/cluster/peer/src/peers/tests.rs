@@ -1,4 +1,4 @@
-//! Machines on the loopback, with real sockets; some of them hostile.
+//! Peer transport tests over loopback sockets, including hostile peers.
 
 use std::sync::OnceLock;
 use std::time::Instant;
@@ -17,10 +17,10 @@ mod trust;
 
 const TOKEN: [u8; 16] = [7; 16];
 const DEADLINE: Duration = Duration::from_secs(30);
-/// A term of a store that was founded anew.
+/// A Raft term after quorum recovery.
 const LATER: u64 = 1 << 32;
 
-/// Answers a message with itself, after taking note of who sent it; never, if it is to be silent.
+/// Records each message's sender and echoes the message, unless set to stay silent.
 #[derive(Default)]
 struct Echo {
     silent: bool,
@@ -127,7 +127,7 @@ async fn started_at(
     let config = Config {
         key: key.clone(),
         token: token.to_vec(),
-        // Of `n1.secret`, the secret.
+        // A name such as `n1.secret` carries the voter token after the dot.
         voter_token: name.split_once('.').map(|(_, secret)| secret.into()),
         join_token: name.strip_prefix("invited-").map(Into::into),
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -160,7 +160,7 @@ impl Node {
     }
 }
 
-/// Polls a condition that nothing announces.
+/// Polls until a condition holds.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
@@ -170,7 +170,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn machines_that_know_one_other_come_to_know_all() {
+async fn gossip_discovers_all_peers() {
     let (one, two, three) = (node("n1").await, node("n2").await, node("n3").await);
     one.peers.try_address(two.address());
     three.peers.try_address(two.address());
@@ -197,7 +197,7 @@ async fn machines_that_know_one_other_come_to_know_all() {
 }
 
 #[tokio::test]
-async fn only_who_has_the_voters_token_may_vote() {
+async fn voting_requires_voter_token() {
     for (voter, name, may_vote) in [
         ("n1.right", "n2.right", Ok(true)),
         ("n1.right", "n3", Ok(false)),
@@ -205,7 +205,7 @@ async fn only_who_has_the_voters_token_may_vote() {
         ("n1", "n3", Ok(true)),
         ("promoted", "n3", Ok(false)),
         ("promoted", "n2.right", Err(true)),
-        // What a worker's config has made of itself.
+        // A rogue cluster created from a worker's config.
         ("n1", "n2.right", Err(true)),
     ] {
         let voter = node(voter).await;
@@ -223,7 +223,7 @@ async fn only_who_has_the_voters_token_may_vote() {
 }
 
 #[tokio::test]
-async fn news_is_said_at_once_to_all() {
+async fn changed_hello_is_sent_immediately() {
     let (one, two) = (node("n1").await, node("n2").await);
     one.peers.try_address(two.address());
     two.hears(&one.key).await;
@@ -238,7 +238,7 @@ async fn news_is_said_at_once_to_all() {
 }
 
 #[tokio::test]
-async fn a_wrong_token_is_named_on_both_sides() {
+async fn token_mismatch_is_reported_on_both_sides() {
     let one = node("n1").await;
     let other = started("stranger", [8; 16], key(), Echo::default()).await;
     one.peers.try_address(other.address());
@@ -251,7 +251,7 @@ async fn a_wrong_token_is_named_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_relay_between_two_machines_proves_nothing() {
+async fn relayed_token_proof_is_rejected() {
     let (one, two) = (node("n1").await, node("n2").await);
     let relay = Tls::new(&key(), pace().patience).expect("TLS");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -281,7 +281,7 @@ async fn a_relay_between_two_machines_proves_nothing() {
 }
 
 #[tokio::test]
-async fn strangers_with_huge_frames_are_cut_off_and_others_still_meet() {
+async fn oversized_frames_disconnect_only_the_sender() {
     let (one, two) = (node("n1").await, node("n2").await);
     let hostile = Tls::new(&key(), pace().patience).expect("TLS");
     for protocol in [Protocol::Meet, Protocol::Store] {
@@ -289,7 +289,7 @@ async fn strangers_with_huge_frames_are_cut_off_and_others_still_meet() {
             let mut secured = hostile.connect(one.address(), protocol).await.expect("TLS");
             let mut flood = length.to_le_bytes().to_vec();
             flood.resize(4096, 0xee);
-            // Nobody reads it: sooner or later it cannot be written either.
+            // The server stops reading, so writes eventually fail.
             let written = async { while secured.stream.write_all(&flood).await.is_ok() {} };
             let mut sink = Vec::new();
             let flooded = tokio::time::timeout(DEADLINE, written);
@@ -304,8 +304,8 @@ async fn strangers_with_huge_frames_are_cut_off_and_others_still_meet() {
 }
 
 #[tokio::test]
-async fn connections_that_say_nothing_do_not_keep_others_out() {
-    // They hold their places for as long as they like.
+async fn idle_connections_do_not_lock_out_peers() {
+    // The long timeout lets idle connections hold their slots.
     let patient = PeerTimeouts { connect: Duration::from_secs(3600), ..pace() };
     let one = started_at(patient, "n1", TOKEN, (key(), Echo::default())).await;
     let two = node("n2").await;
@@ -327,7 +327,7 @@ fn pin(nodes: &[(&Node, u64)], cluster: u128) -> PinnedKeys {
     }
 }
 
-/// A read index request, the smallest message there is, as the store's golden bytes have it.
+/// Returns the smallest store message, a read index request, from the store's golden files.
 fn message() -> Message {
     let hex = include_str!("../../../store/tests/golden/read-index-request-1.hex").trim();
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
@@ -349,7 +349,7 @@ async fn until_answered(node: &Node, to: u64) {
 }
 
 #[tokio::test]
-async fn members_call_each_other_and_find_one_that_has_moved() {
+async fn member_calls_follow_a_peer_to_its_new_address() {
     let (one, two) = (node("n1").await, node("n2").await);
     let pinned = pin(&[(&one, 1), (&two, 2)], 9);
     one.peers.pin(pinned.clone());
@@ -379,7 +379,7 @@ async fn until_refused(node: &Node, to: u64) {
 }
 
 #[tokio::test]
-async fn only_members_of_the_same_cluster_are_answered() {
+async fn store_serves_only_members_of_same_cluster() {
     let (one, two) = (node("n1").await, node("n2").await);
     one.peers.try_address(two.address());
     one.hears(&two.key).await;
@@ -399,7 +399,7 @@ async fn only_members_of_the_same_cluster_are_answered() {
 }
 
 #[tokio::test]
-async fn a_machine_that_takes_itself_for_a_member_is_turned_away_until_it_is_one() {
+async fn non_member_is_rejected_until_it_becomes_a_member() {
     let (one, two) = (node("n1").await, node("n2").await);
     one.peers.try_address(two.address());
     one.hears(&two.key).await;
@@ -413,13 +413,13 @@ async fn a_machine_that_takes_itself_for_a_member_is_turned_away_until_it_is_one
     let begun = Instant::now();
     while two.echo.from.lock().expect("it").is_empty() {
         assert!(begun.elapsed() < DEADLINE, "it is answered as a member");
-        // The connection on which it was turned away ends first.
+        // The connection that carried the rejections closes first.
         until_answered(&one, 2).await;
     }
 }
 
 #[tokio::test]
-async fn a_member_that_stalls_is_given_up() {
+async fn call_to_stalled_member_times_out() {
     let one = node("n1").await;
     let two = started("n2", TOKEN, key(), Echo { silent: true, ..Echo::default() }).await;
     let pinned = pin(&[(&one, 1), (&two, 2)], 9);
@@ -435,7 +435,7 @@ async fn a_member_that_stalls_is_given_up() {
 }
 
 #[tokio::test]
-async fn sessions_are_for_nodes_whose_key_is_known() {
+async fn node_sessions_require_known_key() {
     let (one, two) = (node("n1").await, node("n2").await);
     one.peers.try_address(two.address());
     one.hears(&two.key).await;
@@ -455,7 +455,7 @@ async fn sessions_are_for_nodes_whose_key_is_known() {
 }
 
 #[tokio::test]
-async fn an_operator_names_machines_to_all_of_them_or_to_none() {
+async fn operator_request_reaches_all_machines_or_none() {
     let (one, two) = (node("n1").await, node("n2").await);
     let form = async |addresses: &[SocketAddr]| {
         crate::operator::form(&TOKEN, None, addresses, pace())

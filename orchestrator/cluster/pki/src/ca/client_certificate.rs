@@ -1,7 +1,7 @@
-//! Certificates by which people and programs are clients of the API, for requests that somebody has approved.
+//! API client certificates for approved CertificateSigningRequests.
 //!
-//! The subject is taken over as it was asked for: whoever approves a request has read it, and groups may be named any number of times.
-//! The library that makes the other certificates knows one value for each name, so these are written here (RFC 5280, 4.1).
+//! The requested subject is copied verbatim, since the approver has reviewed it, and may contain any number of groups. The library used for
+//! other certificates allows one value per attribute, so this module encodes the DER itself (RFC 5280, 4.1).
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -15,7 +15,7 @@ use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
 use super::{CertificateAuthority, beginning};
 
-/// The longest life of such a certificate. Nothing ends it but time, and another authority.
+/// Maximum lifetime. Only expiry or CA rotation invalidates such a certificate.
 pub(crate) const CLIENT_LIFE: time::Duration = time::Duration::days(365);
 
 const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
@@ -24,27 +24,27 @@ const ALTERNATIVE_NAMES: [u64; 4] = [2, 5, 29, 17];
 const BASIC_CONSTRAINTS: [u64; 4] = [2, 5, 29, 19];
 const EXTENDED_KEY_USAGE: [u64; 4] = [2, 5, 29, 37];
 const CLIENT_AUTH: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
-/// From this year on, dates have four digits.
+/// The first year encoded as GeneralizedTime.
 const CENTURY: i32 = 2050;
 
-/// What is to be signed.
+/// A client certificate to sign.
 pub(crate) struct ClientCertRequest {
     pub(crate) request: CertificateRequest,
-    /// Whether the key also encrypts other keys, as RSA keys of old clients do.
+    /// Whether to set keyEncipherment, which old RSA clients use.
     pub(crate) enciphers_keys: bool,
     pub(crate) until: OffsetDateTime,
 }
 
 impl CertificateAuthority {
-    /// A client's certificate, in PEM.
+    /// Signs a client certificate and returns it in PEM.
     pub(crate) fn sign_client(&self, wish: &ClientCertRequest) -> anyhow::Result<String> {
         let roots = self.roots();
         let der = roots.signer.key.der()?;
         let read = X509Certificate::from_der(&der).ok();
-        let (_, authority) = read.context("the cluster authority's certificate")?;
+        let (_, authority) = read.context("cannot parse the cluster CA certificate")?;
         let mut serial = [0; 16];
         getrandom::fill(&mut serial)?;
-        // A positive number without zeros before it.
+        // Make the serial positive, without leading zeros.
         serial[0] = (serial[0] & 0x7f) | 0x40;
         let before = beginning()?;
         let signed = construct_der(|writer| {
@@ -83,7 +83,7 @@ fn algorithm(writer: DERWriter<'_>) {
 }
 
 fn date(writer: DERWriter<'_>, date: OffsetDateTime) {
-    // Certificates know no parts of seconds.
+    // Certificates have no fractional seconds.
     let date = date.replace_nanosecond(0).unwrap_or(date);
     if date.year() < CENTURY {
         writer.write_utctime(&UTCTime::from_datetime(date));
@@ -93,7 +93,7 @@ fn date(writer: DERWriter<'_>, date: OffsetDateTime) {
 }
 
 fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientCertRequest) {
-    // Bits are counted from the left: 0 signs, 2 enciphers keys; none is written behind the last that is set.
+    // From the left, bit 0 is digitalSignature and bit 2 is keyEncipherment. Trailing zero bits are omitted.
     let (usage, bits) = if wish.enciphers_keys { (0b1010_0000, 3) } else { (0b1000_0000, 1) };
     let usage = construct_der(|writer| writer.write_bitvec_bytes(&[usage], bits));
     extension(writer.next(), &KEY_USAGE, true, &usage);
@@ -103,7 +103,7 @@ fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientCertRequest) {
         });
     });
     extension(writer.next(), &EXTENDED_KEY_USAGE, false, &purpose);
-    // It is no authority: that is the default, so nothing is said.
+    // cA defaults to false, so the sequence is empty.
     let constraints = construct_der(|writer| writer.write_sequence(|_| {}));
     extension(writer.next(), &BASIC_CONSTRAINTS, true, &constraints);
     if let Some(names) = &wish.request.alternative_names {

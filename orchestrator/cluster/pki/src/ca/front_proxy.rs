@@ -1,6 +1,6 @@
-//! The authority by which API servers of others know this cluster's, and the certificate that a voter shows them.
+//! Front-proxy CA and client certificate, with which a voter authenticates to aggregated API servers.
 //!
-//! It is not the cluster's authority: who has a certificate of this one can be anybody to those servers, so nobody can ask for one.
+//! It is separate from the cluster CA and issues no certificates on request, because a holder can impersonate any user to those servers.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,11 +20,11 @@ struct FrontProxyCa {
     store: Arc<dyn StoreHandle>,
     authority: Arc<CertificateAuthority>,
     clients: Arc<CertificateAuthority>,
-    /// Made when it is needed, and again when it has aged.
+    /// Issued on first use and renewed when due.
     issued: Mutex<Option<IssuedCertificate>>,
 }
 
-/// Runs the aggregator, as soon as the cluster has this authority: one that was made by an earlier version gets it now.
+/// Runs the aggregator once the front-proxy CA exists, creating it for clusters from earlier versions.
 pub fn aggregate(
     aggregator: Arc<Aggregator>,
     store: Arc<dyn StoreHandle>,
@@ -38,12 +38,14 @@ pub fn aggregate(
                 let front = FrontProxyCa { store, authority, clients, issued: Mutex::default() };
                 aggregator.run(Arc::new(front)).await;
             }
-            Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
+            Err(error) => tracing::error!(
+                "cannot load the front-proxy CA, so aggregated API servers are unavailable: {error:#}"
+            ),
         }
     })
 }
 
-/// Who asks for an authority has seen the store change, and may have seen it first.
+/// Each getter reloads its CA, because the caller may have seen a store change first.
 impl FrontProxy for FrontProxyCa {
     fn authority_pem(&self) -> String {
         self.authority.take(&*self.store);
@@ -82,7 +84,7 @@ mod tests {
     use crate::ca::serving_certificate::LIFE;
 
     #[tokio::test]
-    async fn the_front_proxy_has_an_authority_of_its_own_and_renews_its_certificate() {
+    async fn front_proxy_has_separate_ca_and_renews_its_certificate() {
         let store = EphemeralStore::default();
         let clients = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
         let authority =

@@ -1,10 +1,9 @@
-//! Certificates by which nodes are clients of the API, for keys that never leave them.
+//! Node client certificates (the counterpart of kubelet client certificates). The private keys never leave the nodes.
 //!
-//! The certificate names the machine's identity key too, so that the API knows it from a later machine of that name.
+//! The subject also names the machine's identity key, so that the API can distinguish it from a later machine with the same name.
 //!
-//! A node asks with a PKCS#10 request (RFC 2986), which proves that it has the key; all else that the request says is passed over:
-//! who it is was proven by its identity key, on the session on which it asks. The certificate is a client's and no server's,
-//! so that a node which was taken over cannot be taken for the API.
+//! A node sends a PKCS#10 request (RFC 2986) to prove key possession. All other request fields are ignored, because the session's identity
+//! key authenticates the node. The certificate is for client authentication only, so a compromised node cannot impersonate the API server.
 
 use podium_api::authentication;
 use rcgen::{
@@ -15,41 +14,41 @@ use time::OffsetDateTime;
 
 use super::{CertificateAuthority, beginning};
 
-/// Of a node's certificate. A machine that was removed keeps its certificate until then, so it is not long; a node that slept
-/// for longer gets the next one by its identity key.
+/// Node certificate lifetime. It is short because a removed machine keeps its certificate until expiry. A node that was off for longer
+/// renews with its identity key.
 pub(crate) const LIFE: time::Duration = time::Duration::days(30);
-/// A request for a P-256 key has some 200 bytes.
+/// A request for a P-256 key takes about 200 bytes.
 const REQUEST_BYTES_MAX: usize = 4096;
 
-/// Why there is no certificate.
+/// An error from issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertifyError {
-    #[error("the request has {0} bytes; {REQUEST_BYTES_MAX} are the most")]
+    #[error("the certificate request has {0} bytes, above the limit of {REQUEST_BYTES_MAX}")]
     Large(usize),
-    #[error("the request is none, or is not signed with its key")]
+    #[error("the certificate request is malformed or is not signed with its key")]
     Request(#[source] rcgen::Error),
-    #[error("the key is not of ECDSA P-256")]
+    #[error("the key must be ECDSA P-256")]
     Algorithm,
-    #[error("sign the certificate")]
+    #[error("cannot sign the certificate")]
     Sign(#[source] rcgen::Error),
-    #[error("no date for the certificate")]
+    #[error("cannot compute the certificate's validity period")]
     Date(#[source] anyhow::Error),
 }
 
-/// As the API's authorizer knows a node, and no later machine of its name.
+/// Builds a node subject that a later machine with the same name does not share.
 fn subject(node: &str, identity: String) -> DistinguishedName {
     let mut subject = super::subject(node);
     subject.push(uid(), identity);
     subject
 }
 
-/// The attribute of a subject that tells it from others who had the name.
+/// The subject attribute that distinguishes successive holders of a name.
 pub(super) fn uid() -> DnType {
     DnType::CustomDnType(authentication::UID_ATTRIBUTE.to_vec())
 }
 
 impl CertificateAuthority {
-    /// A certificate for the node of this name, which has proven to be it by `identity`, its public key; in PEM.
+    /// Issues a PEM certificate to the named node, which has authenticated with the public key `identity`.
     pub(crate) fn certify(
         &self,
         node: &str,
@@ -59,7 +58,7 @@ impl CertificateAuthority {
         self.certify_until(node, identity, request, OffsetDateTime::now_utc().saturating_add(LIFE))
     }
 
-    /// The same with another end.
+    /// Issues a node certificate with an explicit expiry.
     pub(crate) fn certify_until(
         &self,
         node: &str,
@@ -71,7 +70,7 @@ impl CertificateAuthority {
         self.certify_client(subject, request, until)
     }
 
-    /// A certificate for whoever has the key of a request, in PEM. That it is the one whom the subject names, somebody else has found out.
+    /// Issues a PEM certificate for a request's key. The caller must have authenticated the requester as the subject.
     pub(super) fn certify_client(
         &self,
         subject: DistinguishedName,
@@ -127,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_no_more_than_to_be_itself() {
+    fn node_certificate_ignores_requested_privileges() {
         let (authority, key) = (
             CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_proves_its_key() {
+    fn request_must_prove_key_possession() {
         let (authority, key) = (
             CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),

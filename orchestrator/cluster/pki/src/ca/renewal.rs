@@ -1,35 +1,34 @@
-//! When a certificate is renewed. Pure.
+//! Certificate renewal policy, without I/O.
 //!
-//! It is decided by the end that the certificate names and a clock that may be wrong, as may the clock have been by which the
-//! end was set. Renewing too often only costs a signature, renewing too late locks a client out; so whatever cannot be by
-//! right clocks is renewed.
+//! The policy compares the expiry with the local clock, and either that clock or the issuer's may be wrong. Renewing early costs one
+//! signature, while renewing late locks a client out, so any expiry that is impossible with correct clocks triggers renewal.
 //!
 //! ```text
-//!   now ─►  | more than life + slack left: a clock is wrong | fine | a third of its life left: due ... over |
+//!   now ─►  | more than lifetime + slack left: clock error | valid | a third of the lifetime left: due ... expired |
 //! ```
 //!
-//! The slack lets a renewer's clock be behind the issuer's: by less than it, the renewal comes while a sixth of the life is
-//! left, and by more, at once and again and again.
+//! The slack tolerates a renewer's clock that is behind the issuer's. Within the slack, renewal happens with at least a sixth of the
+//! lifetime left. Beyond it, renewal happens immediately and repeatedly.
 
 use std::time::Duration;
 
-/// After so long another is worth asking for, when the last one looked wrong at once: the issuer's clock or one's own has to
-/// be set, or another issuer asked, and until then nothing gets better.
+/// Minimum interval between renewals when a new certificate is already due. Retrying helps only after a clock is corrected or with another
+/// issuer.
 const AGAIN: Duration = Duration::from_secs(600);
 
-/// The rule for one sort of certificate.
+/// The renewal policy for one certificate type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
     life: time::Duration,
 }
 
 impl Renewal {
-    /// For certificates that are issued for so long.
+    /// Creates the policy for certificates with this lifetime.
     pub(crate) fn of(life: time::Duration) -> Self {
         Self { life }
     }
 
-    /// Whether it is time for another than the one that is valid until then.
+    /// Whether a certificate with this expiry is due for renewal.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "the difference of any two dates fits, and `life` is a constant"
@@ -39,7 +38,8 @@ impl Renewal {
         left < self.life / 3 || left > self.life + self.life / 6
     }
 
-    /// The same for one that somebody else issued; `age`: how long ago on the monotonic clock, if it was since the start.
+    /// Whether a remotely issued certificate is due. `age` is the monotonic time since issuance, if it was issued after the process
+    /// started.
     pub(crate) fn is_due_of_another(
         self,
         until: time::OffsetDateTime,
@@ -59,7 +59,7 @@ mod tests {
     const RULE: Renewal = Renewal { life: time::Duration::days(30) };
 
     #[test]
-    fn a_certificate_is_renewed_when_a_third_is_left_or_a_clock_was_wrong() {
+    fn certificate_renews_in_last_third_or_on_clock_error() {
         let issued = OffsetDateTime::UNIX_EPOCH + DAY * 20_000;
         let until = issued + DAY * 30;
         for (day, due) in [(0, false), (19, false), (21, true), (31, true), (9_000, true)] {
@@ -70,8 +70,7 @@ mod tests {
         }
     }
 
-    /// Lives with a certificate for as long as `days`, looking twice a day; gives how often it was renewed, and whether it was
-    /// ever over by right clocks.
+    /// Simulates `days` of twice-daily checks. Returns the number of renewals and whether the certificate ever expired in true time.
     fn live(days: i32, own: time::Duration, issuer: time::Duration) -> (u32, bool) {
         let start = OffsetDateTime::UNIX_EPOCH + DAY * 20_000;
         let (mut renewed, mut over) = (0, false);
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn no_clock_of_the_renewer_lets_a_certificate_end() {
+    fn renewer_clock_skew_never_causes_expiry() {
         for days in [-20_000, -400, -30, -6, -5, -1, 0, 1, 5, 11, 30, 400, 20_000] {
             let (renewed, over) = live(365, DAY * days, time::Duration::ZERO);
             assert!(!over && renewed >= 12, "{days}: {renewed}");
@@ -97,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn an_issuer_that_is_ahead_makes_none_that_end() {
+    fn fast_issuer_clock_never_causes_expiry() {
         for days in [1, 4, 30, 400] {
             assert!(!live(365, time::Duration::ZERO, DAY * days).1, "{days}");
         }
     }
 
     #[test]
-    fn what_looks_wrong_at_once_is_not_asked_for_again_at_once() {
+    fn renewal_of_implausible_certificate_is_rate_limited() {
         let now = OffsetDateTime::UNIX_EPOCH;
         let until = now + DAY * 20_000;
         let due =

@@ -1,7 +1,7 @@
-//! One key of an authority with its certificate, and the one that follows it.
+//! CA root: a key, its certificate and its cross-signatures.
 //!
-//! A root signs its successor, and servers show that with their own certificates. So a client that knows only an earlier root goes on,
-//! also when that was dropped: it has no less than before. The other way round nothing leads, so a dropped key makes nobody a user.
+//! Each root cross-signs its successor, and servers present that chain. A client that trusts only an earlier root keeps working, with no
+//! loss of security, even after that root is dropped. There is no reverse signature, so a dropped key cannot authenticate users.
 
 use anyhow::Context as _;
 use podium_api::authentication;
@@ -13,24 +13,24 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{CaPurpose, beginning, never};
 
-/// A client may be so many roots behind. Some follow no chain of more than six.
+/// Number of rotations that a client may lag behind. Some clients reject chains longer than six.
 const LINEAGE_MAX: usize = 4;
 
-/// As it is kept: JSON, whose fields may grow; all in PEM.
+/// Stored as JSON with PEM values. Fields may be added.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RootCa {
     key: String,
     pub(super) certificate: String,
-    /// How many were before it. Each has a name of its own, by which clients find it.
+    /// Number of earlier roots. It makes each root's name unique, for chain building.
     #[serde(default)]
     generation: u32,
-    /// Its certificate by the root before it, that one's by the one before, and so on.
+    /// Cross-signed certificates: this root by its predecessor, that root by its predecessor, and so on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lineage: Vec<String>,
 }
 
 impl RootCa {
-    /// The first, or the one after another.
+    /// Generates the first root, or the successor of another.
     pub(super) fn make(purpose: CaPurpose, after: Option<&Self>) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
         let generation = after.map_or(0, |before| before.generation.saturating_add(1));
@@ -65,18 +65,18 @@ impl RootCa {
         der(&self.certificate)
     }
 
-    /// SHA-256 of its certificate, as `openssl x509 -fingerprint -sha256` has it.
+    /// SHA-256 of the certificate, as printed by `openssl x509 -fingerprint -sha256`.
     pub(super) fn fingerprint(&self) -> anyhow::Result<String> {
         Ok(authentication::identity(&self.der()?))
     }
 
-    /// What is shown behind a certificate that it has signed.
+    /// Returns the intermediates to present after a certificate signed by this root.
     pub(super) fn lineage(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         self.lineage.iter().map(|pem| der(pem)).collect()
     }
 
-    /// Whether all clients follow it to its successor. Roots of earlier versions say that no authority comes below them, and those in Go
-    /// take that at its word.
+    /// Whether all clients accept this root's cross-signature. Roots from earlier versions have a path length constraint, which Go clients
+    /// enforce.
     pub(super) fn leads_on(&self) -> bool {
         let Ok(der) = self.der() else { return false };
         let Ok((_, certificate)) = X509Certificate::from_der(&der) else { return false };
@@ -86,7 +86,7 @@ impl RootCa {
 }
 
 fn der(pem: &str) -> anyhow::Result<CertificateDer<'static>> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).context("a certificate of the authority")
+    CertificateDer::from_pem_slice(pem.as_bytes()).context("cannot parse a CA certificate")
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Whoever leads takes the turns of the cluster's keys ([`podium_api::key_rotation`]), and publishes what is to be known of them.
+//! CA and token-signing key rotation controller. The leader advances rotations ([`podium_api::key_rotation`]) and publishes the trust
+//! bundle.
 //!
-//! All that a rotation has come to is in the key's record, and each turn is one write that rests on the record as it was. So a leader
-//! that dies costs the next one a wait, and nothing else. No machine that is off is waited for: it reads the record when it is back.
+//! All rotation state is in the key's record, and each phase change is one compare-and-swap, so a leader failure only restarts a wait.
+//! Offline machines are not awaited: they read the record when they return.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,33 +24,33 @@ use super::trust_bundle::{self, PublishedKeys};
 use super::{CLUSTER, CaPurpose, Roots, bundle, front_proxy};
 
 const DAY_SECONDS: i64 = 24 * 3600;
-/// A key signs tokens for so long.
+/// Rotation period of the token-signing key.
 const TOKEN_KEY_SECONDS: i64 = 90 * DAY_SECONDS;
-/// And is trusted for so long afterwards: its last token's life, and a day for clocks that differ.
+/// How long a retired key stays trusted: the maximum token lifetime, plus a day for clock skew.
 pub(super) const TOKEN_OVERLAP_SECONDS: i64 = tokens::SECONDS_MAX + DAY_SECONDS;
-/// From what the state says to every voter, every living node and its pods' files. That takes them less than a second.
+/// Time allowed for a change to reach every voter, healthy node and pod volume. This normally takes under a second.
 const SPREAD: Duration = Duration::from_secs(10);
-/// Between two looks while a turn waits, and while none does: clocks jump, and looking costs nothing.
+/// Reconcile intervals with and without a pending phase change. Polling is cheap and tolerates clock jumps.
 const LOOKS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// See the module.
+/// The key rotation controller.
 pub struct RotationController {
     pipeline: Pipeline,
-    /// For keys of tokens.
+    /// Automatic rotation period of token-signing keys.
     period: Option<i64>,
     pub(super) spread: Duration,
-    /// For each record whose turn waits: as which revision all have been told it, and since when.
+    /// For each record with a pending phase change: the published revision and the time of publication.
     told: BTreeMap<Arc<str>, (Revision, Instant)>,
 }
 
 impl RotationController {
-    /// `by_itself`: whether keys for tokens are replaced unasked. They must not be where somebody else serves a copy of them.
+    /// `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy of the keys.
     pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
         let period = by_itself.then_some(TOKEN_KEY_SECONDS);
         Self { pipeline, period, spread: SPREAD, told: BTreeMap::new() }
     }
 
-    /// Takes turns whenever this member leads.
+    /// Runs the controller whenever this member is the leader.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (store, bundle) =
@@ -72,7 +73,7 @@ impl RotationController {
         })
     }
 
-    /// Does what is due; whether something waits.
+    /// Runs one reconcile pass. Returns whether work is still pending.
     pub(super) async fn look(&mut self, term: u64) -> bool {
         let view = self.pipeline.store().local();
         let is_published = self.publish(&view).await;
@@ -86,7 +87,7 @@ impl RotationController {
             match turned {
                 Ok(Some((turn, value))) => self.write(term, record, turn, value).await,
                 Ok(None) => {}
-                Err(error) => tracing::error!(key, "keys cannot be replaced: {error:#}"),
+                Err(error) => tracing::error!(key, "cannot rotate keys: {error:#}"),
             }
         }
         !is_published || !self.told.is_empty()
@@ -117,7 +118,8 @@ impl RotationController {
         Ok(Some((turn, StoredKey::record(keys)?)))
     }
 
-    /// The turn to take, and the time. `is_told`: whether the state tells everybody of the ring; asked only if a turn waits for it.
+    /// Returns the due phase change and the current time. `is_told` reports whether the key ring is published; it is called only if a phase
+    /// change depends on that.
     fn due<Key>(
         &mut self,
         ring: &RotationRing<Key>,
@@ -135,7 +137,7 @@ impl RotationController {
             return Some((turn, now));
         }
         let told = known.or_else(|| is_told().then(|| (record.mod_revision, Instant::now())));
-        // No revision is 0: what is not told yet waits, too.
+        // Revision 0 never matches, so an unpublished ring also counts as pending.
         self.told.insert(Arc::clone(&record.key), told.unwrap_or((Revision(0), Instant::now())));
         None
     }
@@ -148,14 +150,16 @@ impl RotationController {
             operations: vec![Operation::Put { key: Arc::clone(&key), value: value.into() }],
         };
         match self.pipeline.store().transact_in(term, transaction).await {
-            Ok(Outcome::Committed { .. }) => tracing::info!(%key, ?turn, "keys have taken a turn"),
-            // Somebody has given an order meanwhile: that is heard.
+            Ok(Outcome::Committed { .. }) => {
+                tracing::info!(%key, ?turn, "key rotation advanced to the next phase")
+            }
+            // A concurrent rotation request changed the record, which triggers another pass.
             Ok(Outcome::Refused { .. }) => {}
-            Err(error) => tracing::debug!(%key, %error, "a turn of keys waits"),
+            Err(error) => tracing::debug!(%key, %error, "cannot advance the key rotation yet"),
         }
     }
 
-    /// Whether the state says what is true.
+    /// Publishes the trust bundle. Returns whether it is up to date.
     async fn publish(&self, view: &View) -> bool {
         let record = view.get(CLUSTER.key);
         let roots = record.and_then(|it| serde_json::from_slice::<Roots>(&it.value).ok());
@@ -163,12 +167,14 @@ impl RotationController {
         let published = roots.map(|it| PublishedKeys { authority_pem: bundle(&it), token_keys });
         let Some(step) = published.and_then(|it| it.step(view)) else { return true };
         let made = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
-        made.inspect_err(|status| tracing::debug!(message = status.message, "cannot publish yet"))
-            .is_ok()
+        made.inspect_err(|status| {
+            tracing::debug!(message = status.message, "cannot publish the trust bundle yet")
+        })
+        .is_ok()
     }
 }
 
-/// An object that is to tell of these roots, and does not yet.
+/// Names an object that should publish these roots but is still stale.
 pub(super) fn awaited(purpose: CaPurpose, roots: &Roots, view: &View) -> Option<String> {
     let pem = bundle(roots);
     let lags = |namespace: &str, name: &str, field: &str| {

@@ -1,4 +1,5 @@
-//! What administrators order of the cluster's keys, on whichever voter: each order is one transaction, and [`super::rotation`] does the rest.
+//! Handler for administrators' key rotation requests, on any voter. Each request is one transaction; [`super::rotation`] completes the
+//! rotation.
 
 use std::sync::Arc;
 
@@ -20,14 +21,14 @@ use super::root::RootCa;
 use super::rotation::{TOKEN_OVERLAP_SECONDS, awaited};
 use super::{CLUSTER, CaPurpose, CertificateAuthority, Roots, front_proxy};
 
-/// What nodes say of themselves that follow the keys on record, in `status.declaredFeatures`.
+/// The entry in `status.declaredFeatures` of nodes that support key rotation.
 pub const FEATURE: &str = "KeyRotation";
 
-/// See the module.
+/// Handles key rotation requests.
 pub struct RotationHandler {
     pub store: Arc<dyn StoreHandle>,
     pub authority: Arc<CertificateAuthority>,
-    /// The administrator's key of this machine's config.
+    /// The admin key from this machine's config.
     pub configured: AdminKey,
 }
 
@@ -43,11 +44,11 @@ impl Rotation for RotationHandler {
                 let outcome = self.store.submit(transaction).await.map_err(failed)?;
                 view = self.store.read().await.map_err(failed)?;
                 if matches!(outcome, Outcome::Committed { .. }) {
-                    tracing::info!(order = name(&order), "keys are replaced");
+                    tracing::info!(order = name(&order), "key rotation request committed");
                     break;
                 }
             }
-            // What this voter signs from now on is by the root that it names.
+            // Reload, so that this voter signs with the root that it reports.
             self.authority.take(&*self.store);
             match order {
                 RotationRequest::Renew => Ok(json!({"authority": self.authority.pem()})),
@@ -75,7 +76,7 @@ impl RotationHandler {
         };
         if let Some(voter) = older_voter(view) {
             return Err(Status::unprocessable(format!(
-                "the voter {voter} has a version that would go on with the old keys: upgrade the cluster first"
+                "the voter {voter} runs a version that would keep using the old keys: upgrade the cluster first"
             )));
         }
         let guard = |key: &str| match view.get(key) {
@@ -104,16 +105,17 @@ impl RotationHandler {
 fn name(order: &RotationRequest) -> &'static str {
     match order {
         RotationRequest::Look | RotationRequest::Renew => "none",
-        RotationRequest::Authority { overlap: Some(_) } => "another authority",
-        RotationRequest::Authority { overlap: None } => "another authority, at once",
-        RotationRequest::Tokens { now: false } => "another key for tokens",
-        RotationRequest::Tokens { now: true } => "another key for tokens, at once",
-        RotationRequest::Admit { .. } => "one more administrator's key",
-        RotationRequest::KeepOnly(_) => "administrators' keys revoked",
+        RotationRequest::Authority { overlap: Some(_) } => "rotate CA",
+        RotationRequest::Authority { overlap: None } => "rotate CA immediately",
+        RotationRequest::Tokens { now: false } => "rotate token-signing key",
+        RotationRequest::Tokens { now: true } => "rotate token-signing key immediately",
+        RotationRequest::Admit { .. } => "add admin key",
+        RotationRequest::KeepOnly(_) => "revoke admin keys",
     }
 }
 
-/// Both authorities, as who has one has the other. At once, a key that is announced goes too: it was on the same disk.
+/// Rotates both CAs, because compromising one implies the other. An immediate rotation also drops an announced key, which was on the same
+/// disk.
 fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, Status> {
     let mut writes = Vec::new();
     for purpose in [CLUSTER, front_proxy::PURPOSE] {
@@ -129,8 +131,11 @@ fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, St
 }
 
 fn other_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Status> {
-    let none =
-        || Status::unprocessable("this cluster gives no tokens until all its nodes know them");
+    let none = || {
+        Status::unprocessable(
+            "this cluster issues no service account tokens until all its nodes support them",
+        )
+    };
     let record = view.get(tokens::KEY).ok_or_else(none)?;
     let mut keys = StoredKey::ring(&record.value).map_err(Status::internal)?;
     let key = StoredKey::make().map_err(Status::internal)?;
@@ -150,7 +155,7 @@ fn administrators(
     Ok(vec![(admin_keys::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
 }
 
-/// A voter that reads the authority once, when it starts, and knows of no administrator but its config's.
+/// Finds a voter without rotation support: it loads the CA only at startup and trusts only its configured admin key.
 fn older_voter(view: &View) -> Option<String> {
     let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
     let votes = |name: &str| {

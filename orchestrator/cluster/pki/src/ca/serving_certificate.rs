@@ -1,6 +1,6 @@
-//! The certificate that a voter shows as the API's server: for every way to reach it.
+//! API server serving certificate, covering all names and addresses of a voter.
 //!
-//! It is renewed when a client comes and it is not what it should be. No timer is needed, so no jump of the clock can be missed.
+//! It is renewed during a TLS handshake if it is stale. There is no timer, so no clock jump can be missed.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,21 +14,21 @@ use tokio::sync::watch;
 
 use super::{CertificateAuthority, Roots};
 
-/// Of a server's certificate.
+/// Lifetime used for renewal.
 pub(super) const LIFE: time::Duration = time::Duration::days(365);
-/// It says that it ends so much later. A machine that was off for years and has no true time must still be reached, by clients that
-/// have; and the end protects nothing, as the key is only ever where the authority's is.
+/// Extra validity beyond the renewal lifetime. Clients must still reach a machine that was off for years and has a wrong clock. Expiry adds
+/// no protection, because the key exists only alongside the CA key.
 pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
 
 /// A certificate with its key.
 pub(super) struct IssuedCertificate {
     pub(super) certified: Arc<CertifiedKey>,
     pub(super) until: OffsetDateTime,
-    /// The authority as it was then.
+    /// The CA roots at issuance.
     pub(super) by: Arc<Roots>,
 }
 
-/// The certificate that this node shows now.
+/// Provides this node's current serving certificate.
 #[derive(Clone)]
 pub struct ServingCertificate {
     authority: Arc<CertificateAuthority>,
@@ -42,7 +42,7 @@ impl std::fmt::Debug for ServingCertificate {
 }
 
 impl ServingCertificate {
-    /// Issues the first certificate, and from now on another whenever it has aged, or its names or the authority have changed.
+    /// Issues the first certificate. It is reissued when it is due or when its names or the CA change.
     pub fn start(
         authority: Arc<CertificateAuthority>,
         mut names: watch::Receiver<ServerNames>,
@@ -51,7 +51,7 @@ impl ServingCertificate {
         Ok(Self { authority, held: Arc::new(Mutex::new((issued, names))) })
     }
 
-    /// The certificate that was shown last, alone.
+    /// Returns the most recently served leaf certificate.
     pub fn certificate(&self) -> CertificateDer<'static> {
         let first = self.held().0.certified.cert.first().cloned();
         first.unwrap_or_else(|| CertificateDer::from(Vec::new()))
@@ -86,9 +86,9 @@ pub struct ServerNames {
     pub node: String,
     /// The machine's own addresses.
     pub machine: Vec<IpAddr>,
-    /// Names and addresses of the cluster's other nodes, and of whatever else passes connections on to this one.
+    /// Names of the cluster's other nodes and of any proxies that forward connections to this node.
     pub others: Vec<String>,
-    /// See `others`.
+    /// The addresses of `others`.
     pub other_addresses: Vec<IpAddr>,
     /// The address of `default/kubernetes`.
     pub service: Ipv4Addr,
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_is_certified_for_every_way_to_reach_it() {
+    fn serving_certificate_covers_all_names_and_addresses() {
         let issued = CertificateAuthority::make(crate::ca::CLUSTER)
             .expect("made")
             .issue(&names())
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn new_names_and_age_get_a_new_certificate() {
+    fn certificate_is_reissued_on_name_change_or_age() {
         let authority = Arc::new(CertificateAuthority::make(crate::ca::CLUSTER).expect("made"));
         let (sender, receiver) = watch::channel(names());
         let shown = ServingCertificate::start(authority, receiver).expect("issued");

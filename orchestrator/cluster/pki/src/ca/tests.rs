@@ -1,4 +1,4 @@
-//! A voter's API behind TLS, while its keys are replaced.
+//! Key rotation tests against a voter's API over TLS.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -39,10 +39,10 @@ struct Voter {
     admin: Client,
 }
 
-/// It resumes its sessions, as clients do.
+/// A client that resumes TLS sessions, as real clients do.
 struct Client {
     tls: TlsConnector,
-    /// Lines of each request's head.
+    /// Header lines added to each request.
     headers: String,
 }
 
@@ -75,7 +75,7 @@ fn bearer(roots_pem: &str, token: &Value) -> Client {
     Client { headers, ..client(roots_pem, None) }
 }
 
-/// A key, and a request for it.
+/// Generates a key and a CSR for it.
 fn new_key() -> (KeyPair, Vec<u8>) {
     let key = KeyPair::generate().expect("a key");
     let request = CertificateParams::default().serialize_request(&key).expect("a request");
@@ -140,13 +140,13 @@ impl Voter {
         Ok(stream)
     }
 
-    /// The code and the answer; 0 if the door is shut.
+    /// Returns the status code and body. The code is 0 if the connection is rejected.
     async fn ask(&self, client: &Client, line: &str) -> (u16, Value) {
         let head =
             "Connection: close\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}";
         let mut bytes = Vec::new();
         if let Ok(mut stream) = self.begin(client, line, head).await {
-            // What has come before an error is the answer.
+            // Treat the bytes received before an error as the response.
             drop(timeout(LIMIT, stream.read_to_end(&mut bytes)).await.expect("in time"));
         }
         let text = String::from_utf8_lossy(&bytes);
@@ -165,7 +165,7 @@ impl Voter {
         answer
     }
 
-    /// A connection that is kept after an answer, and what is done when it is cut.
+    /// Keeps a connection open after a response. The returned future resolves when it closes.
     async fn stay(&self, client: &Client) -> impl Future<Output = ()> + use<> {
         let mut stream = self.begin(client, "GET /api", "\r\n").await.expect("connected");
         let mut first = [0; 12];
@@ -196,7 +196,7 @@ impl Voter {
         self.ask(&self.admin, line).await.1["status"]["token"].take()
     }
 
-    /// A member that has just begun to lead looks so often.
+    /// Runs this many reconcile passes as a newly elected leader.
     async fn lead(&self, looks: usize) {
         let mut turner = RotationController::new(self.pipeline.clone(), false);
         turner.spread = Duration::ZERO;
@@ -212,7 +212,7 @@ impl Voter {
 }
 
 #[tokio::test]
-async fn a_cluster_has_one_authority() {
+async fn concurrent_voters_create_one_ca() {
     let store = EphemeralStore::default();
     let (one, two) =
         tokio::join!(CertificateAuthority::obtain(&store), CertificateAuthority::obtain(&store));
@@ -223,7 +223,7 @@ async fn a_cluster_has_one_authority() {
 }
 
 #[tokio::test]
-async fn the_authority_is_replaced_under_changing_leaders_and_nobody_is_refused_before_the_drop() {
+async fn ca_rotation_survives_failover_and_keeps_clients_until_drop() {
     let voter = Voter::start().await;
     let (anna, old) = (voter.person().await, voter.authority.pem());
     let metadata = json!({"name": "kube-root-ca.crt", "namespace": "default"});
@@ -261,7 +261,7 @@ async fn the_authority_is_replaced_under_changing_leaders_and_nobody_is_refused_
 }
 
 #[tokio::test]
-async fn what_a_stolen_authority_and_token_key_have_signed_ends_at_once() {
+async fn immediate_rotation_revokes_old_certificates_and_tokens() {
     let voter = Voter::start().await;
     let robot = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot", "namespace": "default"}});
     voter.make(resources::SERVICE_ACCOUNTS, robot).await;
@@ -285,7 +285,7 @@ async fn what_a_stolen_authority_and_token_key_have_signed_ends_at_once() {
 }
 
 #[tokio::test]
-async fn a_revoked_administrator_is_out_with_connections_sessions_and_passes() {
+async fn revoked_admin_loses_connections_sessions_and_dashboard() {
     let voter = Voter::start().await;
     let ((key, request), roots) = (new_key(), voter.authority.pem());
     let next = administrator(&roots, &key);
@@ -304,7 +304,7 @@ async fn a_revoked_administrator_is_out_with_connections_sessions_and_passes() {
 }
 
 #[tokio::test]
-async fn a_voter_takes_an_authority_of_an_earlier_version_and_serves_by_it_while_it_is_trusted() {
+async fn legacy_ca_signs_serving_certificate_while_trusted() {
     let voter = Voter::start().await;
     let (key, mut parameters) = (new_key().0, CertificateParams::default());
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -331,7 +331,7 @@ async fn a_voter_takes_an_authority_of_an_earlier_version_and_serves_by_it_while
 }
 
 #[tokio::test]
-async fn no_key_is_replaced_while_a_voter_would_not_follow() {
+async fn rotation_is_rejected_while_a_voter_lacks_support() {
     let voter = Voter::start().await;
     let node = json!({"metadata": {"name": "n2"}, "status": {"nodeInfo": {"kubeletVersion": "v1.37.0+podium"}}});
     for (resource, object) in

@@ -1,7 +1,8 @@
-//! What everybody may know of the cluster's keys: a ClusterTrustBundle, which the leader keeps true and every node has.
+//! The ClusterTrustBundle that publishes the cluster's CA certificates and token key IDs. The leader maintains it and every node receives
+//! it.
 //!
-//! So a worker learns of another authority as of anything else, however long it was off, and from voters that it knows by their identity
-//! keys. Pods may mount it; the signer's name is Kubernetes'.
+//! A worker thus learns of a new CA like any other object, however long it was offline, from voters authenticated by their identity keys.
+//! Pods may mount the bundle. The signer name is the standard Kubernetes one.
 
 use std::sync::Arc;
 
@@ -15,25 +16,25 @@ use tokio::sync::watch;
 
 const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
 const NAME: &str = "kubernetes.io:kube-apiserver-serving:podium";
-/// The keys by which tokens count, with commas.
+/// Annotation with the comma-separated IDs of valid token-signing keys.
 const TOKEN_KEYS: &str = "podium.dev/token-keys";
 
-/// See the module.
+/// The contents of the trust bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedKeys {
-    /// The roots that are trusted; the first signs.
+    /// Trusted root certificates, the signing root first.
     pub authority_pem: String,
-    /// None if that is not known.
+    /// Empty if unknown.
     pub(super) token_keys: Vec<String>,
 }
 
 impl PublishedKeys {
-    /// What a machine knows before it has the state.
+    /// The initial value, before cluster state is available.
     pub fn at_first(authority_pem: &str) -> Self {
         Self { authority_pem: authority_pem.to_owned(), token_keys: Vec::new() }
     }
 
-    /// This, until the state says otherwise.
+    /// Watches the trust bundle, using this value until one is found.
     pub fn follow(self, state: Arc<dyn StoreHandle>) -> watch::Receiver<Self> {
         let (sender, receiver) = watch::channel(Self::of(&state.local()).unwrap_or(self));
         tokio::spawn(async move {
@@ -51,13 +52,13 @@ impl PublishedKeys {
         receiver
     }
 
-    /// Whether the key of a token counts no more.
+    /// Whether the token's signing key is no longer valid.
     pub(crate) fn voids(&self, token: &str) -> bool {
         !self.token_keys.is_empty()
             && Keys::named_by(token).is_some_and(|key| !self.token_keys.contains(&key))
     }
 
-    /// What makes the state say this, unless it does.
+    /// Returns the write that brings the ClusterTrustBundle up to date, if one is needed.
     pub(super) fn step(&self, view: &View) -> Option<Step> {
         let annotations = json!({TOKEN_KEYS: self.token_keys.join(",")});
         match Self::of(view) {

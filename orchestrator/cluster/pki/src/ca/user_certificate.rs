@@ -1,6 +1,6 @@
-//! Certificates by which people are clients of the API.
+//! API client certificates for users.
 //!
-//! They have no end: each names the record of its person, and counts as long as that is there and their root is trusted
+//! They do not expire. Each references its Person object and is valid while that exists and its root is trusted
 //! ([`podium_api::authentication::person`]).
 
 use podium_api::Status;
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_is_known_by_the_record_that_the_certificate_names() {
+    fn user_certificate_references_its_person_object() {
         let (authority, key) = (
             CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::*;
 
-/// Of OpenSSL, for jane in the groups dev and ops.
+/// An OpenSSL-generated CSR for jane in the groups dev and ops.
 const JANE: &str = include_str!("jane.csr");
 
 struct Cluster {
@@ -45,7 +45,7 @@ impl Cluster {
         pipeline.create(&user, &target, object.into(), &options).await.map(drop)
     }
 
-    /// Approves the request, lets the signer see it, and gives what came of it.
+    /// Approves the request, runs the signer and returns the resulting object.
     async fn approve(&self) -> Value {
         let approved = json!({"type": APPROVED, "status": "True", "reason": "ByHand"});
         let patch = Patch::merge(json!({"status": {"conditions": [approved]}})).expect("a patch");
@@ -71,7 +71,7 @@ fn request_of(name: &str, group: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
+async fn approved_csr_is_signed_by_cluster_ca() {
     let cluster = Cluster::new().await;
     let usages = ["client auth", "digital signature"];
     cluster.request(CLIENT_SIGNER, JANE, &usages).await.expect("taken");
@@ -99,7 +99,7 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
     assert!(usage.digital_signature() && !usage.key_encipherment());
     let left = certificate.validity().not_after.to_datetime() - OffsetDateTime::now_utc();
     assert!(left > CLIENT_LIFE - time::Duration::HOUR && left <= CLIENT_LIFE, "{left}");
-    // As the API's servers look at it.
+    // Verify the certificate as the API server does.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = authentication::client_certificate::ClientVerifier::new(
         authority,
@@ -113,7 +113,7 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
 }
 
 #[tokio::test]
-async fn nobody_becomes_a_node_or_an_administrator_by_a_request() {
+async fn csr_cannot_grant_node_or_admin_identity() {
     let usages = ["client auth"];
     let masters = request_of("jane", authentication::MASTERS);
     let refused = Cluster::new().await.request(CLIENT_SIGNER, &masters, &usages).await;
@@ -122,23 +122,27 @@ async fn nobody_becomes_a_node_or_an_administrator_by_a_request() {
         (
             CLIENT_SIGNER,
             authentication::NODES,
-            "nobody is given the group system:nodes by a request",
+            "the group system:nodes is reserved and cannot be granted through a certificate request",
         ),
         (
             CLIENT_SIGNER,
             authentication::INTERNAL,
-            "nobody is given the group podium:internal by a request",
+            "the group podium:internal is reserved and cannot be granted through a certificate request",
         ),
-        (CLIENT_SIGNER, PEOPLE, "nobody is given the group podium:people by a request"),
+        (
+            CLIENT_SIGNER,
+            PEOPLE,
+            "the group podium:people is reserved and cannot be granted through a certificate request",
+        ),
         (
             NODE_SIGNERS[0],
             authentication::NODES,
-            "nodes of Podium have their certificates by their identity keys",
+            "kubelet signers are not supported: Podium nodes obtain certificates with their identity keys",
         ),
         (
             NODE_SIGNERS[1],
             authentication::NODES,
-            "nodes of Podium have their certificates by their identity keys",
+            "kubelet signers are not supported: Podium nodes obtain certificates with their identity keys",
         ),
     ] {
         let cluster = Cluster::new().await;
@@ -155,7 +159,7 @@ async fn nobody_becomes_a_node_or_an_administrator_by_a_request() {
 }
 
 #[tokio::test]
-async fn what_is_not_for_this_signer_is_left_alone() {
+async fn csr_for_another_signer_is_ignored() {
     let cluster = Cluster::new().await;
     cluster.request("example.com/signer", JANE, &["server auth"]).await.expect("taken");
     let object = cluster.approve().await;

@@ -1,4 +1,4 @@
-//! What a credential is: a certificate of the cluster's authority for this node, and its key. Pure.
+//! Validation of a node credential: a certificate from the cluster CA for this node, and its key. No I/O.
 
 use podium_api::authentication;
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -9,30 +9,30 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{AUTHORITY, PAIR};
 
-/// A credential that was looked at.
+/// A validated credential.
 #[derive(Debug)]
 pub struct ValidCredential {
-    /// When the certificate ends.
+    /// The certificate's expiry.
     pub until: OffsetDateTime,
 }
 
-/// Why something is no credential of this node.
+/// The reason why a credential is invalid for this node.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCredential {
-    #[error("it has no certificate that can be read")]
+    #[error("cannot parse the credential's certificate")]
     Certificate,
-    #[error("it has no key that can be read")]
+    #[error("cannot parse the credential's key")]
     Key(#[source] rcgen::Error),
-    #[error("its key is another than the certificate's")]
+    #[error("the key does not match the certificate")]
     AnotherKey,
-    #[error("it is of another node: {0}")]
+    #[error("the certificate belongs to another node: {0}")]
     AnotherNode(String),
-    #[error("it is of another cluster's authority")]
+    #[error("the certificate was not issued by this cluster's CA")]
     AnotherAuthority,
 }
 
 impl ValidCredential {
-    /// Looks at a certificate and key in PEM, which should be of this node and this authority.
+    /// Validates a PEM certificate and key against this node and CA.
     pub fn parse(pem: &str, node: &str, authority_pem: &str) -> Result<Self, InvalidCredential> {
         let der = |pem: &str| {
             CertificateDer::from_pem_slice(pem.as_bytes())
@@ -62,7 +62,7 @@ impl ValidCredential {
     }
 }
 
-/// For kubectl; the files that it names are beside it. On a worker the API's port leads to a voter.
+/// Builds a kubeconfig that refers to files in the same directory. On a worker, the API port is proxied to a voter.
 pub(super) fn kubeconfig(node: &str) -> String {
     let user = format!("{}{node}", authentication::NODE_PREFIX);
     format!(

@@ -1,4 +1,4 @@
-//! A voter's API behind TLS, and a node that has its credential from it.
+//! Node credential tests against a voter's API over TLS.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -33,7 +33,7 @@ use crate::ca::{CertificateAuthority, RotationHandler, ServerNames, ServingCerti
 const LIMIT: Duration = Duration::from_secs(60);
 const DAY: time::Duration = time::Duration::DAY;
 
-/// A voter, and the way of the node `n4` to it.
+/// A voter, with a dialler for node `n4`.
 struct Voter {
     desk: NodeService,
     authority: Arc<CertificateAuthority>,
@@ -52,7 +52,7 @@ impl Dial for Voter {
     }
 }
 
-/// What the API answered.
+/// An API response.
 #[derive(Debug)]
 struct ApiResponse {
     code: u16,
@@ -105,7 +105,7 @@ impl Voter {
         voter
     }
 
-    /// Two nodes, each with a pod that uses a Secret of its own, and a Secret that nobody uses.
+    /// Creates two nodes, each with a pod and its Secret, plus one unused Secret.
     async fn furnish(&self) {
         for (node, key, secret) in [("n1", "AQ==", "theirs"), ("n4", "BA==", "mine")] {
             let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": node},
@@ -142,7 +142,7 @@ impl Voter {
         CredentialRenewer::new(identity.path(), "n4", published, Arc::clone(self) as _)
     }
 
-    /// Asks the API with the certificate and key in `pem`, or with none.
+    /// Sends an API request, optionally with the client certificate and key in `pem`.
     async fn ask(&self, pem: Option<&str>, line: &str, body: &Value) -> io::Result<ApiResponse> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().expect("a certificate")).expect("an authority");
@@ -189,7 +189,7 @@ fn parse(answer: &str) -> ApiResponse {
     ApiResponse { code, body: json.unwrap_or_else(|error| panic!("{error}: {answer}")) }
 }
 
-/// The credential of `n4`, as it is on the disk.
+/// Obtains a credential for `n4` and returns the stored file.
 async fn credential(voter: &Arc<Voter>) -> (TempDir, String) {
     let identity = tempfile::tempdir().expect("a folder");
     voter.keeper(&identity).renew().await.expect("a credential");
@@ -202,7 +202,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 #[tokio::test]
-async fn a_worker_reads_the_secrets_of_its_own_pods_alone() {
+async fn worker_reads_only_secrets_of_its_own_pods() {
     let voter = Voter::start().await;
     let (_folder, pem) = credential(&voter).await;
     let get =
@@ -238,7 +238,7 @@ async fn a_worker_reads_the_secrets_of_its_own_pods_alone() {
 }
 
 #[tokio::test]
-async fn a_worker_writes_only_what_is_its_own() {
+async fn worker_writes_only_its_own_objects() {
     let voter = Voter::start().await;
     let (_folder, pem) = credential(&voter).await;
     let ask = async |line: &str, body: &Value| {
@@ -314,7 +314,7 @@ async fn a_worker_writes_only_what_is_its_own() {
 }
 
 #[tokio::test]
-async fn who_has_no_certificate_of_this_cluster_that_is_not_over_gets_nothing() {
+async fn missing_foreign_or_expired_certificate_is_rejected() {
     let voter = Voter::start().await;
     let (_folder, pem) = credential(&voter).await;
     let line = format!("GET {PODS}/on-n4");
@@ -337,7 +337,7 @@ async fn who_has_no_certificate_of_this_cluster_that_is_not_over_gets_nothing() 
 }
 
 #[tokio::test]
-async fn a_certificate_is_good_for_nothing_without_its_machine() {
+async fn certificate_is_invalid_without_its_machine() {
     let voter = Voter::start().await;
     let (_folder, pem) = credential(&voter).await;
     let lines = [format!("GET {SECRETS}/mine"), "GET /api/v1/services".to_owned()];
@@ -363,7 +363,7 @@ async fn a_certificate_is_good_for_nothing_without_its_machine() {
 }
 
 #[tokio::test]
-async fn a_credential_is_made_at_the_start_and_kept_for_root_alone() {
+async fn credential_is_created_at_startup_with_root_only_access() {
     let voter = Voter::start().await;
     let identity = tempfile::tempdir().expect("a folder");
     let (held, mut told) = watch::channel(None);
@@ -383,7 +383,7 @@ async fn a_credential_is_made_at_the_start_and_kept_for_root_alone() {
 }
 
 #[tokio::test]
-async fn a_credential_is_renewed_before_it_is_over_and_after() {
+async fn credential_is_renewed_before_and_after_expiry() {
     let voter = Voter::start().await;
     for days in [9, -40] {
         let identity = tempfile::tempdir().expect("a folder");
@@ -408,7 +408,7 @@ async fn a_credential_is_renewed_before_it_is_over_and_after() {
 }
 
 #[tokio::test]
-async fn a_credential_that_came_while_the_clock_was_behind_is_renewed_when_that_jumps_past_it() {
+async fn credential_is_renewed_when_slow_clock_jumps_past_expiry() {
     let voter = Voter::start().await;
     let identity = tempfile::tempdir().expect("a folder");
     let (ahead, days) = watch::channel(-7_i32);
@@ -431,7 +431,7 @@ async fn a_credential_that_came_while_the_clock_was_behind_is_renewed_when_that_
 }
 
 #[tokio::test]
-async fn what_is_no_credential_of_this_node_is_made_anew() {
+async fn invalid_credential_is_regenerated() {
     let voter = Voter::start().await;
     let (identity, good) = credential(&voter).await;
     let keeper = voter.keeper(&identity);
@@ -461,7 +461,7 @@ async fn what_is_no_credential_of_this_node_is_made_anew() {
 }
 
 #[tokio::test]
-async fn a_credential_follows_the_authority() {
+async fn credential_is_reissued_after_ca_rotation() {
     let voter = Voter::start().await;
     let identity = tempfile::tempdir().expect("a folder");
     let (authority, store) = (Arc::clone(&voter.authority), voter.desk.pipeline.store().clone());

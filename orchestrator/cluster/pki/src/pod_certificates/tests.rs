@@ -11,7 +11,7 @@ use podium_types::{GroupResource, from_value};
 
 use super::*;
 
-/// The node n1 of a voter, a pod on it, and what that asks for.
+/// Sets up voter node n1, a pod on it and the pod's certificate projection.
 async fn scene(source: Value) -> (PodCertificates, PodRef, PodCertificateParams) {
     let (store, clock) = (Arc::new(EphemeralStore::default()), Arc::new(SystemClock::default()));
     let pipeline = Pipeline::new(store, clock, Arc::new(SystemIds), Config::default());
@@ -51,7 +51,7 @@ async fn say(node: &PodCertificates, filed: &SubmittedRequest, verdict: &str, mu
 }
 
 #[tokio::test]
-async fn a_key_of_each_type_gets_its_certificate_through_the_api() {
+async fn every_key_type_gets_a_certificate() {
     for key_type in ["ECDSAP256", "ECDSAP384", "ED25519"] {
         let source = json!({"signerName": "a.b/c", "keyType": key_type, "keyPath": "key"});
         let (node, pod, wish) = scene(source).await;
@@ -78,7 +78,7 @@ async fn a_key_of_each_type_gets_its_certificate_through_the_api() {
 }
 
 #[tokio::test]
-async fn a_signer_hears_what_the_pod_says_and_the_pod_why_not() {
+async fn request_carries_pod_settings_and_denial_is_reported() {
     let (node, pod, wish) = scene(json!({
         "signerName": "a.b/c", "keyType": "ED25519", "keyPath": "key",
         "maxExpirationSeconds": 7200, "userAnnotations": {"a.b/name": "web"},
@@ -97,7 +97,7 @@ async fn a_signer_hears_what_the_pod_says_and_the_pod_why_not() {
 }
 
 #[test]
-fn an_ed25519_key_is_in_the_form_that_all_programs_read() {
+fn ed25519_key_uses_pkcs8_v1() {
     let text = new_key("ED25519").expect("a key").0.serialize_pem();
     let line = text.lines().nth(1).expect("a line");
     assert!(line.len() == 64 && line.starts_with("MC4CAQAwBQYDK2VwBCIEI"), "{line}");

@@ -1,4 +1,4 @@
-//! Openraft's calls to other members, carried by a [`Transport`].
+//! openraft network implementation on top of a [`Transport`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use crate::member::{Member, MemberId};
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::transport::{Message, MessageKind, Transport, TransportError};
 
-/// A snapshot travels in parts of this size.
+/// Chunk size for snapshot transfers.
 const PART_BYTES: usize = 256 * 1024;
-/// The last part is answered when all of them were read twice, which is given the time of one part for each so many bytes.
+/// The receiver reads the whole snapshot twice before acknowledging the last chunk, so it gets one extra chunk timeout per this many bytes.
 const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 
 type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
 
-/// Makes connections to members.
+/// Creates connections to members.
 pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timings: Timings,
@@ -60,7 +60,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for Network {
     }
 }
 
-/// Sends a message and waits for the reply so long.
+/// Sends a message and waits for the reply, with a timeout.
 pub(crate) async fn call<R: AsyncRuntime>(
     transport: &dyn Transport,
     to: MemberId,
@@ -77,18 +77,18 @@ pub(crate) async fn call<R: AsyncRuntime>(
     }
 }
 
-/// Why a call got no answer.
+/// An RPC error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    #[error("{to} did not answer in time")]
+    #[error("request to member {to} timed out")]
     Timeout { to: MemberId },
     #[error(transparent)]
     Transport(#[from] TransportError),
-    #[error("{to} could not do it: {reason}")]
+    #[error("request to member {to} failed: {reason}")]
     Failed { to: MemberId, reason: String },
-    #[error("{to} gave an answer to something else")]
+    #[error("unexpected response from member {to}")]
     Mismatch { to: MemberId },
-    #[error("the cluster has gone on without this member")]
+    #[error("the cluster was recovered without this member")]
     Superseded,
 }
 
@@ -115,7 +115,8 @@ impl Connection {
         self.exchange::<R>(Message::encode(kind, request), patience).await
     }
 
-    /// Nothing goes to another era, and no answer from there reaches the consensus.
+    /// Sends a message with fencing: nothing is sent once this member is superseded, and replies from a later recovery epoch never reach
+    /// Raft.
     async fn exchange<R: AsyncRuntime>(
         &self,
         message: Message,
@@ -182,14 +183,13 @@ impl Connection {
                     offset = next;
                 }
                 v1::Reply::SnapshotCorrupt => {
-                    // What is on our disk is not what was written there. The state is in memory:
-                    // write it again before the next try.
+                    // The local snapshot is corrupt. Rewrite it from the in-memory state before the next attempt.
                     self.snapshots.distrust();
                     let reason = "the snapshot arrived with a wrong checksum".into();
                     return Err(CallError::Failed { to: self.to, reason });
                 }
                 v1::Reply::DiskFull { .. } => {
-                    let reason = "no room for a snapshot".into();
+                    let reason = "no disk space for a snapshot".into();
                     return Err(CallError::Failed { to: self.to, reason });
                 }
                 _ => return Err(self.mismatch()),
@@ -204,7 +204,10 @@ impl Connection {
         let read = snapshot.file.read(offset, PART_BYTES).await;
         read.map_err(|error| {
             self.snapshots.distrust();
-            CallError::Failed { to: self.to, reason: format!("reading the snapshot here: {error}") }
+            CallError::Failed {
+                to: self.to,
+                reason: format!("cannot read the local snapshot: {error}"),
+            }
         })
     }
 }
@@ -222,7 +225,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
             .iter()
             .map(|entry| (position(&entry.log_id).into(), payload_to_v2(&entry.payload)))
             .collect::<Vec<_>>();
-        // A slow disk must not turn a large append into an endless series of them.
+        // Allow extra time, so that a slow disk does not cause endless retries of a large append.
         let patience = match entries.is_empty() {
             true => option.hard_ttl(),
             false => option.hard_ttl().max(self.timings.election_max.saturating_mul(2)),

@@ -1,7 +1,7 @@
-//! The state machine as openraft drives it: apply what is committed, hand out and take snapshots.
+//! Raft state machine for openraft: applies committed entries, and serves and installs snapshots.
 //!
-//! A snapshot is made by [`crate::store`]'s maintenance, which can wait out a full disk; when
-//! openraft asks for one, it gets the one that is already durable.
+//! The maintenance task in [`crate::store`] writes snapshots, because it can wait out a full disk. When openraft asks for a snapshot, it
+//! gets the one that is already durable.
 
 use std::fmt;
 use std::io;
@@ -23,7 +23,6 @@ use crate::state::Reply;
 
 type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
 
-/// See the module.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     replica: Arc<Replica>,

@@ -1,8 +1,7 @@
-//! A disk in memory that knows what was synced, for tests.
+//! In-memory disk for tests, which tracks what has been synced.
 //!
-//! [`MemoryDisk::after_power_cut`] keeps what was synced and nothing else; what tears in between
-//! is the simulator's disk's business. [`MemoryDisk::set_capacity`] makes it full, and
-//! [`MemoryDisk::refuse_files`] lets it make no file; [`MemoryDisk::break_down`] is for good.
+//! [`MemoryDisk::after_power_cut`] keeps only synced data; torn writes are left to the simulator's disk. [`MemoryDisk::set_capacity`]
+//! simulates a full disk, [`MemoryDisk::refuse_files`] fails file creation, and [`MemoryDisk::break_down`] fails the disk permanently.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,7 +60,7 @@ struct Directory {
     refuses_files: bool,
     broken: bool,
     syncs: usize,
-    /// What a power cut behind each sync would have left, once that is recorded.
+    /// The durable state after each sync, while recording is on.
     cuts: Option<Vec<MemoryDisk>>,
 }
 
@@ -76,7 +75,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// See the module. Clones are the same disk.
+/// An in-memory disk. Clones share the same contents.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk {
     folder: Arc<Mutex<Directory>>,
@@ -89,12 +88,12 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// Limits the sum of all lengths; nothing grows beyond it.
+    /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: Option<usize>) {
         lock(&self.folder).capacity = bytes;
     }
 
-    /// From now on no file can be made, as if too many were open; or that is over.
+    /// Sets whether file creation fails as if too many files were open.
     pub fn refuse_files(&self, refuses: bool) {
         lock(&self.folder).refuses_files = refuses;
     }
@@ -104,7 +103,7 @@ impl MemoryDisk {
         lock(&self.folder).broken = true;
     }
 
-    /// What would be left if the power went now.
+    /// Returns the disk as it would be after a power loss now.
     #[must_use]
     pub fn after_power_cut(&self) -> Self {
         let mut folder = Directory::default();
@@ -115,12 +114,12 @@ impl MemoryDisk {
         Self { folder: Arc::new(Mutex::new(folder)) }
     }
 
-    /// From now on, keeps what a power cut behind each sync would leave…
+    /// Starts recording the durable state after each sync.
     pub fn record_power_cuts(&self) {
         lock(&self.folder).cuts = Some(Vec::new());
     }
 
-    /// …until this takes them.
+    /// Stops recording and returns the durable state after each sync.
     #[must_use]
     pub fn power_cuts(&self) -> Vec<Self> {
         lock(&self.folder).cuts.take().unwrap_or_default()
@@ -133,7 +132,7 @@ impl MemoryDisk {
         }
     }
 
-    /// How often a file was synced.
+    /// Returns the number of file syncs.
     #[must_use]
     pub fn syncs(&self) -> usize {
         lock(&self.folder).syncs
@@ -145,7 +144,7 @@ impl MemoryDisk {
         lock(&self.folder).files.get(name).map(|file| lock(file).now.clone())
     }
 
-    /// Puts a file there, durable.
+    /// Durably replaces a file's contents.
     pub fn set_contents(&self, name: &str, bytes: Vec<u8>) {
         lock(&self.folder).insert(name, bytes);
     }

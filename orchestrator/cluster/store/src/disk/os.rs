@@ -1,8 +1,7 @@
-//! The real disk: files in a folder, on threads of their own.
+//! File-system implementation of the store's disk, with dedicated I/O threads.
 //!
-//! `fdatasync` blocks for as long as the device likes, so no file is touched on the caller's
-//! thread. There are two threads: one for the log and the vote, where a transaction's time goes,
-//! and one for snapshots, whose syncs are long.
+//! `fdatasync` can block indefinitely, so no file I/O runs on the caller's thread. One thread handles the log and the vote, which determine
+//! commit latency. Another handles snapshots, whose syncs are slow.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -19,16 +18,16 @@ use futures::future::BoxFuture;
 
 use super::{Disk, DiskFile};
 
-/// Zeros are written in pieces of this size: large enough to be cheap, small enough to keep around.
+/// Buffer for preallocation: large enough for efficient writes, small enough to keep.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread that does one thing after the other. It ends with its last handle.
+/// An I/O thread that runs jobs in order. It exits when its last handle is dropped.
 #[derive(Debug, Clone)]
 struct IoThread {
     jobs: mpsc::Sender<Job>,
-    /// Is told how long each sync of a file took.
+    /// Receives the latency of each file sync.
     timer: fn(Duration),
 }
 
@@ -46,33 +45,30 @@ impl IoThread {
     ) -> BoxFuture<'static, io::Result<T>> {
         let (reply, answer) = oneshot::channel();
         let job = move || {
-            // The caller may have stopped waiting; what it asked for is done all the same.
+            // The job runs even if the caller has stopped waiting.
             let _ = reply.send(job());
         };
         let sent = self.jobs.send(Box::new(job));
         async move {
-            sent.map_err(|_| io::Error::other("the disk's thread has ended"))?;
-            answer.await.map_err(|_| io::Error::other("the disk's thread has ended"))?
+            sent.map_err(|_| io::Error::other("the disk I/O thread has exited"))?;
+            answer.await.map_err(|_| io::Error::other("the disk I/O thread has exited"))?
         }
         .boxed()
     }
 }
 
-/// A folder of the file system.
+/// A store directory on the file system.
 #[derive(Debug)]
 pub struct OsDisk {
     folder: Arc<Path>,
-    /// The folder itself, kept open: to make names durable needs no descriptor that may be lacking.
+    /// The open directory, so that syncing it works during descriptor exhaustion.
     names: Arc<File>,
     log: IoThread,
     snapshots: IoThread,
 }
 
 impl OsDisk {
-    /// Opens the folder, and makes it durably if it is not there.
-    ///
-    /// # Errors
-    /// What the file system says.
+    /// Opens the directory, durably creating it if needed.
     pub fn open(folder: impl Into<PathBuf>) -> io::Result<Self> {
         let (folder, names) = make(folder.into())?;
         let log = IoThread::start("store-log")?;
@@ -80,16 +76,13 @@ impl OsDisk {
         Ok(Self { folder, names, log, snapshots })
     }
 
-    /// Opens another folder as [`OsDisk::open`] does, on the same threads.
-    ///
-    /// # Errors
-    /// What the file system says.
+    /// Opens another directory like [`OsDisk::open`], sharing the I/O threads.
     pub fn beside(&self, folder: impl Into<PathBuf>) -> io::Result<Self> {
         let (folder, names) = make(folder.into())?;
         Ok(Self { folder, names, log: self.log.clone(), snapshots: self.snapshots.clone() })
     }
 
-    /// The same disk, which tells how long each sync of the log or the vote took.
+    /// Sets a callback for the latency of log and vote syncs.
     #[must_use]
     pub fn timed(mut self, timer: fn(Duration)) -> Self {
         self.log.timer = timer;
@@ -101,7 +94,7 @@ impl OsDisk {
     }
 }
 
-/// Opens a folder, and makes it durably if it is not there.
+/// Opens a directory, durably creating it if needed.
 fn make(folder: PathBuf) -> io::Result<(Arc<Path>, Arc<File>)> {
     if !folder.is_dir() {
         fs::create_dir_all(&folder)?;
@@ -113,7 +106,7 @@ fn make(folder: PathBuf) -> io::Result<(Arc<Path>, Arc<File>)> {
     Ok((folder.into(), Arc::new(names)))
 }
 
-/// A failed sync is never taken for something that passes, whatever it failed for.
+/// Wraps a sync error so that it is never classified as transient.
 fn synced(result: io::Result<()>) -> io::Result<()> {
     result.map_err(io::Error::other)
 }
@@ -139,7 +132,7 @@ impl Disk for OsDisk {
         let lane = self.lane(name).clone();
         let path = self.folder.join(name);
         let create = move || {
-            // A new file, not a shortened one: who has the old one open goes on reading it.
+            // Unlink instead of truncating, so that readers of the old file are unaffected.
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}
@@ -250,8 +243,7 @@ fn read_up_to(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
     Ok(Bytes::from(buffer))
 }
 
-/// Really written, not only promised: a later write into them changes no metadata, which halves
-/// the time of its sync.
+/// Writes real zeros, so that later writes change no metadata, which halves their sync time.
 fn fill_with_zeros(file: &File, length: u64) -> io::Result<()> {
     let mut offset = file.metadata()?.len();
     while offset < length {
@@ -271,7 +263,7 @@ mod tests {
     use crate::disk::Disk;
 
     #[test]
-    fn removed_file_stays_readable_for_who_has_it_open() {
+    fn removed_file_stays_readable_while_open() {
         let folder = tempfile::tempdir().unwrap();
         let disk = OsDisk::open(folder.path().join("raft")).unwrap();
         block_on(async {
@@ -292,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_room_is_zeros_and_is_never_shortened() {
+    fn reserve_zero_fills_and_never_shrinks() {
         let folder = tempfile::tempdir().unwrap();
         let disk = OsDisk::open(folder.path()).unwrap();
         block_on(async {

@@ -1,12 +1,11 @@
-//! A file that is written once from front to back, and encrypted: a snapshot.
+//! Append-only encrypted file, used for snapshots.
 //!
 //! ```text
-//!   head: which key │ nonce, 4 KiB, tag │ nonce, 4 KiB, tag │ … │ nonce, the rest, tag
+//!   header: key number │ nonce, 4 KiB, tag │ nonce, 4 KiB, tag │ … │ nonce, the rest, tag
 //! ```
 //!
-//! Its users see what is in the clear, at the offsets that it would have there, so a snapshot is sent and taken as it is without a
-//! key. A piece belongs to its place in its file. For readers the file ends in front of a piece that does not decrypt: a snapshot
-//! without its end is damaged like any other.
+//! Callers see plaintext at plaintext offsets, so snapshot transfer is the same with or without encryption. Each block is bound to its file
+//! and position. Reads end before the first block that fails to decrypt, so the snapshot appears truncated and is treated as corrupt.
 
 use std::io;
 use std::sync::Arc;
@@ -19,17 +18,17 @@ use super::{Key, Keys, OVERHEAD_BYTES};
 use crate::disk::DiskFile;
 use crate::format::{self, Frame, v3};
 
-/// The head's frame is shorter.
+/// Space reserved for the header frame.
 const HEAD_BYTES: u64 = 64;
-/// Small, so that damage elsewhere leaves the first piece, which says who the members are.
+/// Block size. It is small so that the first block, which holds the membership, survives corruption elsewhere.
 const PIECE_BYTES: u64 = 4096;
 const WRITTEN_BYTES: u64 = PIECE_BYTES + OVERHEAD_BYTES as u64;
 
-/// A file as its users see it, and the number of its key if it has one.
+/// A plaintext view of a file, and its key number if it is encrypted.
 pub(crate) type OpenedFile = (Arc<dyn DiskFile>, Option<u64>);
 
 impl Keys {
-    /// An empty file, which encrypts if there is a key.
+    /// Wraps an empty file for writing, with encryption if there is a key.
     pub(crate) async fn begin_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
         let Some(key) = self.current() else { return Ok((file, None)) };
         let head = v3::EncryptionHeader { key: key.number(), id: key.nonce() };
@@ -39,7 +38,7 @@ impl Keys {
         Ok(EncryptedFile::opened(file, key, &head))
     }
 
-    /// A file to read. One that is in the clear is given as it is, and so is one whose key is not here: that is no snapshot.
+    /// Wraps a file for reading. Plaintext files are returned unchanged. So are files whose key is missing, which then fail to parse.
     pub(crate) async fn open_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
         if self.current().is_none() {
             return Ok((file, None));
@@ -58,7 +57,7 @@ struct EncryptedFile {
     file: Arc<dyn DiskFile>,
     key: Arc<Key>,
     id: [u8; 12],
-    /// How many pieces are full, and what the next one has so far: that is written again with what follows it.
+    /// The number of full blocks, and the partial last block, which the next append rewrites.
     end: futures::lock::Mutex<(u64, Vec<u8>)>,
 }
 
@@ -112,7 +111,7 @@ impl EncryptedFile {
 }
 
 fn only_appended() -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, "an encrypted file is only appended to")
+    io::Error::new(io::ErrorKind::Unsupported, "encrypted files are append-only")
 }
 
 impl DiskFile for EncryptedFile {

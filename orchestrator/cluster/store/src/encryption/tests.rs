@@ -1,4 +1,4 @@
-//! Keys and what they encrypt, without a member around them.
+//! Unit tests of store encryption keys and encrypted data.
 
 use futures::executor::block_on;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use crate::format::{Frame, v1, v2};
 
 const SYSTEM: Encryption = Encryption { random: Encryption::system_random, begins_seconds: None };
 
-/// Those of a disk, which gets one if it has none.
+/// Opens a disk's keys, creating one if needed.
 pub(crate) fn keys(disk: &MemoryDisk) -> Arc<Keys> {
     let keys = block_on(Keys::open(disk, Some(SYSTEM))).unwrap();
     if keys.current().is_none() {
@@ -27,7 +27,7 @@ fn has(disk: &MemoryDisk, secret: [u8; 32]) -> bool {
 }
 
 #[test]
-fn a_former_key_stays_until_it_is_forgotten_and_then_nothing_of_it() {
+fn previous_key_is_kept_until_erased_without_trace() {
     let disk = MemoryDisk::new();
     let first = keys(&disk);
     let former = secret(&first);
@@ -44,7 +44,7 @@ fn a_former_key_stays_until_it_is_forgotten_and_then_nothing_of_it() {
 }
 
 #[test]
-fn one_damaged_place_loses_no_key_and_two_are_refused() {
+fn key_file_survives_one_corrupt_slot_but_not_two() {
     let disk = MemoryDisk::new();
     let kept = secret(&keys(&disk));
     let flip = |places: &[usize]| {
@@ -68,7 +68,7 @@ fn one_damaged_place_loses_no_key_and_two_are_refused() {
 }
 
 #[test]
-fn erasing_overwrites_the_keys_where_they_are() {
+fn erase_overwrites_keys_in_place() {
     let disk = MemoryDisk::new();
     keys(&disk);
     let blocks = block_on(disk.open(NAME)).unwrap().unwrap();
@@ -78,7 +78,7 @@ fn erasing_overwrites_the_keys_where_they_are() {
 }
 
 #[test]
-fn the_same_entry_is_never_written_alike_and_opens_with_its_key_alone() {
+fn entry_ciphertext_is_unique_and_needs_its_key() {
     let (disk, content) = (MemoryDisk::new(), content());
     let (one, restarted, other) = (keys(&disk), keys(&disk), keys(&MemoryDisk::new()));
     let [first, second, third] =
@@ -94,7 +94,7 @@ fn content() -> v3::Content {
     (v1::Position { term: 4, index: 41 }, v2::Payload::First(compact))
 }
 
-/// With all random bytes alike: cipher, nonces and places are as frozen as the frames around them.
+/// Uses fixed randomness to pin the cipher, nonces and associated data as well as the framing.
 #[test]
 fn encrypted_bytes_of_version_3_decode() {
     use crate::format::golden::{check, check_bytes};
@@ -121,7 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn an_encrypted_file_reads_as_it_was_written_up_to_its_damage(
+    fn encrypted_file_round_trips_up_to_first_corrupt_block(
         parts in prop::collection::vec(prop_oneof![0..10_000usize, Just(4096)], 1..6),
         (offset, length, flipped) in (0..30_000usize, 0..30_000usize, any::<prop::sample::Index>()),
     ) {

@@ -1,7 +1,6 @@
-//! Between the frozen shapes and the types the crate works with.
+//! Conversions between the versioned serialization types and the crate's working types.
 //!
-//! Into a frozen shape always works. Back, only numbers may be out of range, which is treated
-//! like any payload that does not decode.
+//! Encoding always succeeds. In decoding, only numbers can be out of range, which is treated like any undecodable payload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +59,7 @@ impl From<v1::Membership> for Membership {
 }
 
 impl v1::Guard {
-    /// Nothing for the one that version 1 does not know, which is in [`v2::SizeLimitedCommand`].
+    /// Returns `None` for the byte-limit guard, which version 1 lacks; see [`v2::SizeLimitedCommand`].
     fn of(guard: &Guard) -> Option<Self> {
         match guard {
             Guard::Absent(key) => Some(Self::Absent(key.clone())),
@@ -99,7 +98,7 @@ impl From<v1::Operation> for Operation {
     }
 }
 
-/// A command in the oldest version that can say it.
+/// A command in the oldest format version that can represent it.
 pub(crate) enum WrittenCommand {
     First(v1::Command),
     Limited(v2::SizeLimitedCommand),

@@ -1,8 +1,7 @@
-//! The bytes of every record and message of every version, as they were when it was frozen.
+//! Golden-file tests for every version of every store record and message.
 //!
-//! They must decode for ever, and what is written today must be the newest of them. A missing file
-//! is written when `PODIUM_WRITE_GOLDEN` is set, for a version that is new; an existing one is
-//! never changed.
+//! The files must always decode, and current output must match the newest version. Setting `PODIUM_WRITE_GOLDEN` writes missing files for a
+//! new version. Existing files are never changed.
 
 use std::fmt::Debug;
 use std::path::PathBuf;

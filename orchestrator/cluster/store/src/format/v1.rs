@@ -1,7 +1,7 @@
-//! The frozen shapes of version 1. Nothing here may change, not even the order of fields or
-//! variants: the golden bytes in `tests/golden` would no longer decode, and nor would disks.
+//! Serialization types of format version 1. Nothing here may change, including field and variant order, or existing disks and
+//! `tests/golden` would no longer decode.
 //!
-//! The names are those of the types they are the written form of.
+//! Each type is named after the working type that it encodes.
 
 use std::sync::Arc;
 
@@ -101,16 +101,15 @@ pub(crate) enum Outcome {
     Refused { guard: u32, current: Option<Record> },
 }
 
-// The log. In each record of it, `durable` is an offset in its own file: everything before it
-// was synced before this record was written.
+// Log records. In each, `durable` is the offset in its segment up to which all data was synced before the record was written.
 
-/// The first record of a file of the log.
+/// The first record of a log segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Segment {
     pub(crate) durable: u64,
     pub(crate) member: u64,
     pub(crate) sequence: u64,
-    /// The last entry in front of this file, purged or not.
+    /// The last entry before this segment, even if purged.
     pub(crate) previous: Option<Position>,
 }
 
@@ -121,14 +120,14 @@ pub(crate) struct Entry {
     pub(crate) payload: Payload,
 }
 
-/// The entries from this index on are void.
+/// Discards the entries from this index on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Truncate {
     pub(crate) durable: u64,
     pub(crate) from: u64,
 }
 
-/// All entries are void; the next one follows this position, which a snapshot covers.
+/// Discards all entries. The next entry follows this position, which a snapshot covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reset {
     pub(crate) durable: u64,
@@ -142,18 +141,18 @@ pub(crate) struct Committed {
     pub(crate) position: Position,
 }
 
-/// A vote, in one of the two places of its file.
+/// A vote, stored in each of the vote file's two slots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Vote {
     pub(crate) member: u64,
-    /// Counts the votes that were written.
+    /// Incremented on each write.
     pub(crate) sequence: u64,
     pub(crate) term: u64,
     pub(crate) voted_for: u64,
     pub(crate) committed: bool,
 }
 
-/// That a part of the log was lost, and from where on.
+/// Records that the log was lost from this index on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Damage {
     pub(crate) from: u64,
@@ -187,7 +186,7 @@ pub(crate) struct SnapshotOutcomes {
     pub(crate) outcomes: Vec<(u64, u128, Outcome)>,
 }
 
-/// The last frame. The checksum is the CRC-32C of every byte in front of it.
+/// The last frame, with the CRC-32C of all preceding bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotEnd {
     pub(crate) checksum: u32,
@@ -214,9 +213,9 @@ pub(crate) struct AppendRequest {
 pub(crate) struct VoteRequest {
     pub(crate) vote: Ballot,
     pub(crate) last: Option<Position>,
-    /// Only ask, promise nothing.
+    /// Whether this is a non-binding pre-vote.
     pub(crate) pre: bool,
-    /// The leader asked for this election.
+    /// Whether a leadership transfer started this election.
     pub(crate) transfer: bool,
 }
 
@@ -264,7 +263,7 @@ pub(crate) enum Reply {
     /// Send the snapshot from this offset on.
     SnapshotNext(u64),
     SnapshotInstalled(Ballot),
-    /// What arrived fails its checksum.
+    /// The received snapshot failed its checksum.
     SnapshotCorrupt,
     ReadIndex {
         index: u64,

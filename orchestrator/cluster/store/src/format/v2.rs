@@ -1,5 +1,5 @@
-//! The frozen shapes of version 2, for feature level 2: a transaction with a limit on the bytes of all records. The rules of
-//! [`super::v1`] hold here too. Only what version 1 cannot say is written so.
+//! Serialization types of format version 2 (feature level 2): transactions with a limit on the total size of all records. The rules of
+//! [`super::v1`] apply. These types are used only for data that version 1 cannot represent.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ impl StableFormat for ForwardRequest {
     const VERSION: u8 = 2;
 }
 
-/// The command is `Transact`; the limit comes behind its guards.
+/// A `Transact` command with a byte limit, which is checked after its other guards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SizeLimitedCommand {
     pub(crate) bytes: u64,

@@ -1,5 +1,5 @@
-//! The frozen shapes of version 3, for feature level 3: files that are encrypted ([`crate::encryption`]). The rules of [`super::v1`] hold
-//! here too. None of them is ever on a wire.
+//! Serialization types of format version 3 (feature level 3): encrypted files ([`crate::encryption`]). The rules of [`super::v1`] apply.
+//! These types are never sent over the network.
 
 use std::fmt;
 
@@ -29,18 +29,18 @@ pub(crate) struct Entry {
     pub(crate) durable: u64,
     /// The number of the key.
     pub(crate) key: u64,
-    /// A nonce, [`Content`] in postcard and encrypted, and its tag.
+    /// A nonce, the encrypted postcard encoding of [`Content`], and its tag.
     pub(crate) content: Bytes,
 }
 
 pub(crate) type Content = (v1::Position, v2::Payload);
 
-/// The beginning of a file whose rest is encrypted.
+/// The header of an encrypted file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EncryptionHeader {
     /// The number of the key.
     pub(crate) key: u64,
-    /// Binds its pieces to this file.
+    /// Binds the encrypted blocks to this file.
     pub(crate) id: [u8; 12],
 }
 
@@ -51,10 +51,10 @@ pub(crate) struct Keys {
     pub(crate) former: PreviousKey,
 }
 
-/// How files may be written that are older than the current key.
+/// The encryption of files that predate the current key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PreviousKey {
-    /// There are none.
+    /// No such files remain.
     Gone,
     Clear,
     Key(Key),
@@ -63,7 +63,7 @@ pub(crate) enum PreviousKey {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Key {
     pub(crate) number: u64,
-    /// Since 1970.
+    /// Creation time, in Unix seconds.
     pub(crate) made_seconds: u64,
     pub(crate) secret: [u8; 32],
 }

@@ -1,15 +1,15 @@
-//! Whether the log can grow, and who is told when it cannot.
+//! Disk-full state of the log, with notification of waiting writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use futures::channel::oneshot;
 
-/// Whether the log waits for something that it needs to grow, mostly room on the disk, and who wants to know.
+/// Tracks whether the log is blocked on a resource, usually disk space.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceMonitor {
     full: AtomicBool,
-    /// One for each write under way, and some of those that have their answer.
+    /// One waiter per in-flight write, plus some stale ones.
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
@@ -28,7 +28,7 @@ impl SpaceMonitor {
     /// Resolves when the log cannot grow.
     pub(crate) async fn until_full(&self) {
         loop {
-            // First the place, then the look: what comes between is not missed.
+            // Register before checking, so that no notification is missed.
             let told = self.take_place();
             if self.is_full() {
                 return;
@@ -39,7 +39,7 @@ impl SpaceMonitor {
 
     fn take_place(&self) -> oneshot::Receiver<()> {
         let mut waiting = self.waiting();
-        // Before the list grows, and so seldom that each write pays for looking at two others.
+        // Prune only before the vector grows, which amortizes to two checks per write.
         if waiting.len() == waiting.capacity() {
             waiting.retain(|sender| !sender.is_canceled());
             let left = waiting.len();
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_wait_none_is_woken_before_the_log_is_full() {
+    fn waiters_are_not_woken_before_log_is_full() {
         let room = SpaceMonitor::default();
         let wait = |_| {
             let (mut full, woken) = (room.until_full().boxed(), Arc::<WakeFlag>::default());
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_no_more_is_forgotten() {
+    fn cancelled_waiters_are_pruned() {
         let room = SpaceMonitor::default();
         for _ in 0..1000 {
             assert_eq!(room.until_full().now_or_never(), None);

@@ -1,16 +1,14 @@
-//! Reading the log back, and telling a torn end from damage.
+//! WAL recovery: replays the log and distinguishes a torn tail from corruption.
 //!
-//! A power cut may leave the last write in pieces. Nobody was told that it is durable, so what is
-//! left of it is cut off. Any other record that fails its checksum was acknowledged: that is
-//! damage, and a member that silently forgot it could help to elect a leader that lacks it too.
+//! A power loss may tear the last write. That write was never acknowledged, so it is truncated. Any other record that fails its checksum
+//! was acknowledged and counts as corruption: a member that silently dropped it could help elect a leader that also lacks it.
 //!
-//! What tells them apart: every record names an offset in its file up to which all was synced
-//! before it was written. So if, behind a bad record, there is a good one that names an offset
-//! beyond it, or a later file, then the bad one had been durable. To have such a witness for the
-//! last write of a quiet member too, the writer notes what is committed behind it.
+//! Every record stores the offset in its segment that was synced before it was written. A bad record was therefore durable if a later valid
+//! record has a higher synced offset, or if there is a later segment. The writer appends a commit marker, so that an idle member's last
+//! write is covered too.
 //!
-//! Damage cuts the log where it begins, and leaves a mark on the disk first. Whoever starts with
-//! the mark must not vote until a leader has filled the log again (`store::repair`).
+//! On corruption, a marker file is written first and the log is then truncated at the bad record. A member that starts with the marker must
+//! not vote until a leader has repaired its log (`store::repair`).
 
 use std::io;
 use std::sync::Arc;
@@ -29,7 +27,7 @@ use crate::state::Position;
 
 const MARK: &str = "damaged";
 
-/// The name of a file of the log.
+/// Returns the file name of a log segment.
 pub(crate) fn segment_name(sequence: u64) -> String {
     format!("log-{sequence:016x}")
 }
@@ -38,15 +36,15 @@ fn sequence_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("log-")?, 16).ok()
 }
 
-/// A file of the log that is not written any more.
+/// A closed log segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) sequence: u64,
-    /// The last entry in it or in front of it.
+    /// The last entry in or before the segment.
     pub(crate) last: Option<Position>,
 }
 
-/// Where writing goes on.
+/// The position at which appending resumes.
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) file: Arc<dyn DiskFile>,
@@ -55,18 +53,18 @@ pub(crate) struct Tail {
     pub(crate) reserved: u64,
 }
 
-/// What the log's files hold.
+/// The recovered log.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredLog {
     pub(crate) memory: LogCache,
     pub(crate) segments: Vec<Segment>,
     pub(crate) tail: Option<Tail>,
     pub(crate) next_sequence: u64,
-    /// Where records are missing that others may count on.
+    /// Set if acknowledged records are missing.
     pub(crate) damage: Option<Corruption>,
 }
 
-/// A place where the log was cut although it had been acknowledged.
+/// The point from which acknowledged records were lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Corruption {
     /// The first entry that is missing.
@@ -75,7 +73,7 @@ pub(crate) struct Corruption {
     offset: u64,
 }
 
-/// Reads everything. Changes nothing on the disk except what nobody was ever told is durable.
+/// Reads the whole log. Modifies only unacknowledged data on disk.
 pub(crate) async fn recover(
     disk: &dyn Disk,
     keys: &Keys,
@@ -107,7 +105,7 @@ pub(crate) async fn recover(
             });
         }
         if bad && reader.recovered.damage.is_none() {
-            tracing::info!(sequence, offset, "cutting a torn write off the log");
+            tracing::info!(sequence, offset, "truncating a torn write in the log");
             reader.cut_torn(disk, &file, *sequence, &bytes, offset, later).await?;
         } else {
             reader.keep_at(*sequence, file, offset, bytes.len());
@@ -118,7 +116,7 @@ pub(crate) async fn recover(
     }
     let mut recovered = reader.recovered;
     recovered.memory.flushed = recovered.memory.last();
-    // Right behind what is kept: a gap in the numbers would be a lost file.
+    // Keep the numbers contiguous, because a gap indicates a lost segment.
     recovered.next_sequence =
         recovered.segments.last().map_or(1, |last| last.sequence.saturating_add(1));
     Ok(recovered)
@@ -137,7 +135,7 @@ async fn read_segment(
     Ok((file, bytes))
 }
 
-/// Whether any of these files holds a record, so that whatever is in front of it was durable.
+/// Whether any of these segments holds a record, which implies that earlier segments were durable.
 async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreError> {
     for sequence in sequences {
         let (_, bytes) = read_segment(disk, *sequence).await?;
@@ -148,7 +146,7 @@ async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreErr
     Ok(false)
 }
 
-/// Whether a good record behind `bad` says that it was written when `bad` was durable.
+/// Whether a valid later record shows that the record at `bad` had been synced.
 fn is_damage(bytes: &[u8], bad: usize, bugs: Bugs) -> bool {
     !bugs.has(Bug::TornTailKept)
         && (bad + 1..bytes.len())
@@ -156,7 +154,7 @@ fn is_damage(bytes: &[u8], bad: usize, bugs: Bugs) -> bool {
             .any(|durable| durable > bad as u64)
 }
 
-/// The first field of a good record of the log at an offset, if there is one.
+/// Returns the synced offset stored in the valid record at this offset, if there is one.
 fn record_at(bytes: &[u8], offset: usize) -> Option<u64> {
     let tags = bytes.get(offset + format::HEAD_BYTES..offset + format::HEAD_BYTES + 2)?;
     if !(1..=5).contains(&tags[0]) {
@@ -171,8 +169,8 @@ struct Reader<'a> {
     member: MemberId,
     bugs: Bugs,
     recovered: RecoveredLog,
-    /// The log was cut back into a file that is gone: of what is in front of it only the index is known. A snapshot covers all that such
-    /// a file had, so the next position that is read serves instead.
+    /// Set when a truncation reaches into a deleted segment, so only the index of the preceding entry is known. A snapshot covers that
+    /// segment, so the next position read is used instead.
     adrift: bool,
 }
 
@@ -181,8 +179,7 @@ impl Reader<'_> {
         self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
-    /// Replays one file. The end of what is good in it, and whether something bad follows; `None`
-    /// if it is full to the last byte.
+    /// Replays one segment. Returns the end of its valid data and whether invalid data follows, or `None` if it is completely full.
     fn replay(
         &mut self,
         sequence: u64,
@@ -193,7 +190,7 @@ impl Reader<'_> {
             let frame = match Frame::read(&bytes[offset..]) {
                 Ok(frame) => frame,
                 Err(FormatError::Blank) if bytes[offset..].iter().all(|byte| *byte == 0) => {
-                    // A file without its first record was made and never written.
+                    // A segment without a header was created but never written.
                     return Ok(Some((offset, offset == 0)));
                 }
                 Err(_) => return Ok(Some((offset, true))),
@@ -208,7 +205,7 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Takes one record in; false if it cannot stand here.
+    /// Replays one record. Returns false if it is out of sequence.
     fn record(
         &mut self,
         sequence: u64,
@@ -243,7 +240,7 @@ impl Reader<'_> {
             return Ok(self.entry(entry.position, v2::Payload::Limited(entry.limited)));
         } else if frame.is::<v3::Entry>() {
             let Some((position, payload)) = self.keys.decrypt_entry(decode(frame)?) else {
-                let what = "the log is encrypted, and its key is not here".into();
+                let what = "the log is encrypted, and its key is missing".into();
                 return Err(StoreError::Damaged { what });
             };
             return Ok(self.entry(position, payload));
@@ -263,8 +260,10 @@ impl Reader<'_> {
             let committed: v1::Committed = decode(frame)?;
             memory.committed = memory.committed.max(Some(committed.position.into()));
         } else {
-            let what =
-                format!("a record of kind {}, version {} in the log", frame.kind, frame.version);
+            let what = format!(
+                "unexpected record of kind {}, version {} in the log",
+                frame.kind, frame.version
+            );
             return Err(StoreError::Damaged { what });
         }
         Ok(true)
@@ -285,12 +284,12 @@ impl Reader<'_> {
         true
     }
 
-    /// Remembers a file that is full.
+    /// Records a full segment.
     fn keep(&mut self, sequence: u64, file: Arc<dyn DiskFile>, length: usize) {
         self.keep_at(sequence, file, length, length);
     }
 
-    /// Remembers a file of which `offset` bytes are good.
+    /// Records a segment whose first `offset` bytes are valid.
     fn keep_at(&mut self, sequence: u64, file: Arc<dyn DiskFile>, offset: usize, length: usize) {
         let last = self.recovered.memory.last();
         self.recovered.segments.push(Segment { sequence, last });
@@ -298,8 +297,7 @@ impl Reader<'_> {
         self.recovered.tail = (offset > 0).then_some(Tail { file, sequence, offset, reserved });
     }
 
-    /// Blanks what a torn write left, so that it can never be mistaken for records behind those
-    /// that come next, and removes files that were made and never written.
+    /// Zeroes the remains of a torn write, so that they cannot later be mistaken for records, and removes unwritten segments.
     async fn cut_torn(
         &mut self,
         disk: &dyn Disk,
@@ -309,7 +307,7 @@ impl Reader<'_> {
         offset: usize,
         later: &[u64],
     ) -> Result<(), StoreError> {
-        let failed = |error| StoreError::disk("cutting a torn write off the log", error);
+        let failed = |error| StoreError::disk("truncating a torn write in the log", error);
         for sequence in later.iter().rev() {
             disk.remove(&segment_name(*sequence)).await.map_err(failed)?;
         }
@@ -333,17 +331,21 @@ async fn blank(file: &Arc<dyn DiskFile>, from: usize, to: usize) -> io::Result<(
 }
 
 fn decode<T: StableFormat>(frame: &Frame<'_>) -> Result<T, StoreError> {
-    frame.decode().map_err(|error| StoreError::Damaged { what: format!("the log: {error}") })
+    frame
+        .decode()
+        .map_err(|error| StoreError::Damaged { what: format!("cannot decode the log: {error}") })
 }
 
-/// Whether this member has lost a part of its log since it was last whole.
+/// Whether the corruption marker exists, meaning that lost entries have not been repaired yet.
 pub(crate) async fn is_marked(disk: &dyn Disk) -> Result<bool, StoreError> {
-    let opened =
-        disk.open(MARK).await.map_err(|error| StoreError::disk("looking for damage", error))?;
+    let opened = disk
+        .open(MARK)
+        .await
+        .map_err(|error| StoreError::disk("checking for the corruption marker", error))?;
     Ok(opened.is_some())
 }
 
-/// Marks the disk durably as having lost entries, before anything is cut.
+/// Durably writes the corruption marker. Must precede truncation.
 pub(crate) async fn mark(disk: &dyn Disk, from: u64) -> Result<(), StoreError> {
     let failed = |error| StoreError::disk("marking the log as damaged", error);
     let file = disk.create(MARK).await.map_err(failed)?;
@@ -352,17 +354,17 @@ pub(crate) async fn mark(disk: &dyn Disk, from: u64) -> Result<(), StoreError> {
     disk.sync_names().await.map_err(failed)
 }
 
-/// Takes the mark away: the log is whole again.
+/// Removes the corruption marker after repair.
 pub(crate) async fn unmark(disk: &dyn Disk) -> Result<(), StoreError> {
-    let failed = |error| StoreError::disk("clearing the mark of damage", error);
+    let failed = |error| StoreError::disk("removing the corruption marker", error);
     disk.remove(MARK).await.map_err(failed)?;
     disk.sync_names().await.map_err(failed)
 }
 
-/// Cuts a damaged log where the damage begins. The disk must have been marked.
+/// Truncates the log at the first corrupt record. The marker must already be written.
 pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(), StoreError> {
     let Some(damage) = recovered.damage else { return Ok(()) };
-    let failed = |error| StoreError::disk("cutting the damaged log", error);
+    let failed = |error| StoreError::disk("truncating the damaged log", error);
     let names = disk.list().await.map_err(failed)?;
     let from = if damage.offset == 0 { damage.segment } else { damage.segment.saturating_add(1) };
     for sequence in names.iter().filter_map(|name| sequence_of(name)).rev() {
@@ -376,7 +378,7 @@ pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(),
     disk.sync_names().await.map_err(failed)
 }
 
-/// Removes the whole log: what it stood on is gone.
+/// Removes the whole log, because the snapshot that it extends is lost.
 pub(crate) async fn discard(disk: &dyn Disk) -> Result<(), StoreError> {
     let failed = |error| StoreError::disk("discarding the log", error);
     let names = disk.list().await.map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The log as openraft wants it: its storage and reader traits.
+//! Implementation of openraft's log storage and reader traits.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,7 +10,7 @@ use openraft::{AsyncRuntime, OptionalSend, RaftLogReader};
 use super::{Job, Log};
 use crate::consensus::{Entry, LogId, TypeConfig, Vote, entry_bytes, log_id, position};
 
-/// One append message carries at most so many bytes, unless a single entry is larger.
+/// Maximum size of one append message, unless a single entry is larger.
 const READ_LIMIT_BYTES: u64 = 1024 * 1024;
 
 impl<R: AsyncRuntime> Log<R> {

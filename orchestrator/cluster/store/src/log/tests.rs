@@ -1,4 +1,4 @@
-//! The log against power cuts, flipped bits and full disks.
+//! Log tests with power loss, bit flips and full disks.
 
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
 
 type Flushed = <<TokioRuntime as AsyncRuntime>::Oneshot as Oneshot>::Receiver<std::io::Result<()>>;
 
-/// Starts an append; the receiver tells when it is durable.
+/// Starts an append. The receiver resolves when it is durable.
 async fn begin(log: &mut TestLog, entries: Vec<Entry>) -> Flushed {
     let (sender, receiver) = <TokioRuntime as AsyncRuntime>::Oneshot::channel();
     log.append(entries, IOFlushed::signal(sender)).await.unwrap();
@@ -110,13 +110,13 @@ fn term_one(count: u64) -> Vec<Position> {
 
 const FIRST: &str = "log-0000000000000001";
 
-/// The length of a file without the zeros at its end.
+/// Returns a file's length without trailing zeros.
 fn used(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 #[tokio::test]
-async fn acknowledged_entries_are_there_after_a_power_cut() {
+async fn acknowledged_entries_survive_power_loss() {
     let disk = written().await;
     let recovered = recovered(&disk).await.unwrap();
     assert_eq!(positions(&recovered), term_one(6));
@@ -142,7 +142,7 @@ async fn encrypted_write_torn_at_any_byte_leaves_everything_before_it() {
 }
 
 #[tokio::test]
-async fn log_that_was_cut_back_into_a_file_that_is_gone_is_whole() {
+async fn truncation_into_deleted_segment_recovers_cleanly() {
     for cuts_between in [false, true] {
         let disk = written().await;
         let mut log = open(&disk).await;
@@ -195,7 +195,7 @@ async fn tear_at_any_byte(disk: MemoryDisk) {
 }
 
 #[tokio::test]
-async fn flipped_byte_is_damage_or_a_torn_end_and_never_another_entry() {
+async fn flipped_byte_is_detected_as_corruption_or_torn_tail() {
     let disk = written().await;
     let sound = disk.contents(FIRST).unwrap();
     let mut log = open(&disk).await;
@@ -222,7 +222,7 @@ async fn flipped_byte_is_damage_or_a_torn_end_and_never_another_entry() {
 }
 
 #[tokio::test]
-async fn note_of_what_is_committed_witnesses_the_last_write() {
+async fn commit_marker_exposes_corruption_of_last_write() {
     let disk = written().await;
     let mut log = open(&disk).await;
     let committed = Some(log_id(Position { term: 1, index: 5 }));
@@ -242,7 +242,7 @@ async fn note_of_what_is_committed_witnesses_the_last_write() {
 }
 
 #[tokio::test]
-async fn damage_in_an_older_file_is_found_and_cut_there() {
+async fn corruption_in_older_segment_is_detected_and_truncated() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     for index in 0..60 {
@@ -274,7 +274,7 @@ async fn damage_in_an_older_file_is_found_and_cut_there() {
 }
 
 #[tokio::test]
-async fn missing_file_is_damage() {
+async fn missing_segment_is_corruption() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..60)).await;
@@ -286,7 +286,7 @@ async fn missing_file_is_damage() {
 }
 
 #[tokio::test]
-async fn overruled_entries_do_not_come_back() {
+async fn truncated_entries_do_not_reappear() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..10)).await;
@@ -301,7 +301,7 @@ async fn overruled_entries_do_not_come_back() {
 }
 
 #[tokio::test]
-async fn purged_files_go_and_the_rest_stays_readable() {
+async fn purge_deletes_segments_and_keeps_the_rest_readable() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     for index in 0..100 {
@@ -320,7 +320,7 @@ async fn purged_files_go_and_the_rest_stays_readable() {
 }
 
 #[tokio::test]
-async fn log_goes_on_behind_a_snapshot_that_is_ahead_of_it() {
+async fn log_continues_after_snapshot_beyond_its_end() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..30)).await;
@@ -333,7 +333,7 @@ async fn log_goes_on_behind_a_snapshot_that_is_ahead_of_it() {
 }
 
 #[tokio::test]
-async fn appends_that_wait_for_a_sync_share_the_next_one() {
+async fn concurrent_appends_share_one_sync() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..1)).await;
@@ -349,7 +349,7 @@ async fn appends_that_wait_for_a_sync_share_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_disk_is_told_and_waited_out_and_loses_nothing() {
+async fn full_disk_is_reported_and_retried_without_loss() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..3)).await;
@@ -365,7 +365,7 @@ async fn full_disk_is_told_and_waited_out_and_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_open_files_are_waited_out_and_lose_nothing() {
+async fn descriptor_exhaustion_is_retried_without_loss() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..3)).await;
@@ -381,7 +381,7 @@ async fn too_many_open_files_are_waited_out_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn failed_sync_is_final() {
+async fn failed_sync_is_fatal() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..3)).await;
@@ -393,7 +393,7 @@ async fn failed_sync_is_final() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn purge_makes_room_on_a_full_disk() {
+async fn purge_frees_space_on_full_disk() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     for index in 0..60 {
@@ -411,7 +411,7 @@ async fn purge_makes_room_on_a_full_disk() {
 }
 
 #[tokio::test]
-async fn closed_writer_takes_no_more() {
+async fn closed_writer_rejects_jobs() {
     let disk = MemoryDisk::new();
     let log = open(&disk).await;
     log.close().await;
@@ -422,7 +422,7 @@ async fn closed_writer_takes_no_more() {
 }
 
 #[tokio::test]
-async fn file_that_was_made_and_never_written_leaves_no_gap() {
+async fn unwritten_segment_leaves_no_gap() {
     let disk = written().await;
     let blank = disk.create("log-0000000000000002").await.unwrap();
     blank.reserve(SEGMENT_BYTES).await.unwrap();
@@ -439,13 +439,13 @@ async fn file_that_was_made_and_never_written_leaves_no_gap() {
 }
 
 #[tokio::test]
-async fn file_is_left_only_when_its_last_note_is_durable() {
+async fn segment_rolls_over_only_after_commit_marker_is_synced() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     for index in 0..60 {
         append(&mut log, entries(1, index..index + 1)).await;
         log.save_committed(Some(log_id(Position { term: 1, index }))).await.unwrap();
-        // The writer notes it before it takes the next entry.
+        // Let the writer append the commit marker before the next entry.
         tokio::task::yield_now().await;
         let recovered = recovered(&disk.after_power_cut()).await.unwrap();
         assert_eq!((recovered.damage, positions(&recovered)), (None, term_one(index + 1)));

@@ -1,7 +1,7 @@
-//! The vote, in a file with two places ([`crate::two_slot_file`]).
+//! Durable Raft vote, stored in a file with two redundant slots ([`crate::two_slot_file`]).
 //!
-//! A vote that was given out must never be forgotten, nor a flipped bit turn it into an earlier one. Both places gone means that a vote
-//! was lost, and with it the right to be this member.
+//! A granted vote must never be lost, or reverted by a bit flip. If both slots are corrupt, the vote is lost and the member ID can no
+//! longer be used.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::two_slot_file::{self, PLACE_BYTES};
 
 const NAME: &str = "vote";
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct VoteFile {
     file: Arc<dyn DiskFile>,
@@ -28,7 +27,7 @@ pub(crate) struct VoteFile {
 }
 
 impl VoteFile {
-    /// Opens or makes the file. The vote is the newest that was ever given out, if any was.
+    /// Opens or creates the file, and returns the latest vote, if any.
     pub(crate) async fn open(
         disk: &dyn Disk,
         member: MemberId,
@@ -51,7 +50,7 @@ impl VoteFile {
         opened
             .save(&vote)
             .await
-            .map_err(|error| StoreError::disk("mending the vote file", error))?;
+            .map_err(|error| StoreError::disk("repairing the vote file", error))?;
         Ok((opened, Some(vote)))
     }
 
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_vote_leaves_the_one_before() {
+    fn torn_vote_write_keeps_previous_vote() {
         let disk = voted();
         let mut torn = disk.contents("vote").unwrap();
         torn[5..4096].fill(0xee);
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_vote_is_refused() {
+    fn open_fails_when_both_vote_slots_are_corrupt() {
         let disk = voted();
         let mut flipped = disk.contents("vote").unwrap();
         flipped[12] ^= 1;
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_of_another_member_is_refused() {
+    fn disk_of_another_member_is_rejected() {
         let disk = voted();
         let opened = block_on(VoteFile::open(&disk, MemberId(2), Bugs::NONE));
         assert!(matches!(opened, Err(StoreError::Damaged { .. })));

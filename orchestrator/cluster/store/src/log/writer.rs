@@ -1,15 +1,11 @@
-//! The one who writes the log: everything that came in while the last sync ran goes out in one
-//! write and one sync (group commit), in the order in which it came.
+//! WAL writer with group commit: all jobs that arrive during one sync go out in order, in one write and one sync.
 //!
-//! What passes by itself ([`passes`]: a full disk, too many open files) stops the writer, not the
-//! member: it tells [`Room`](super::SpaceMonitor), so that callers are answered, and tries again until it
-//! is over. Nothing is acknowledged meanwhile, and all that was not synced is written again. Any
-//! other failure of the disk is final: after a failed sync nobody knows what is there, so nothing
-//! is acknowledged ever again.
+//! A transient error ([`passes`]: a full disk, too many open files) blocks the writer but not the member. The writer signals
+//! [`Room`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing is acknowledged meanwhile, and
+//! unsynced data is rewritten. Any other disk error is fatal: contents are unknown after a failed sync, so nothing is acknowledged again.
 //!
-//! Invariants: a file is reserved and its first record durable before an entry goes into it; a
-//! file is left only when all of it is durable; files disappear oldest first, each durably before
-//! the next.
+//! Invariants: a segment is preallocated and its header is durable before it takes entries. A segment is closed only when fully durable.
+//! Segments are deleted oldest first, each durably before the next.
 
 use std::collections::VecDeque;
 use std::io;
@@ -32,12 +28,11 @@ use crate::member::MemberId;
 use crate::planted_bugs::{Bug, Bugs};
 use crate::state::Position;
 
-/// Jobs are taken into one write up to about this many bytes, which bounds the write's buffer.
+/// Approximate batch size, which bounds the write buffer.
 const BATCH_BYTES: u64 = 1024 * 1024;
-/// How long a disk is left alone that has no room.
+/// Retry interval while the disk is full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// See the module.
 pub(crate) struct Writer<R: AsyncRuntime> {
     disk: Arc<dyn Disk>,
     keys: Arc<Keys>,
@@ -45,15 +40,15 @@ pub(crate) struct Writer<R: AsyncRuntime> {
     segment_bytes: u64,
     shared: Arc<Shared>,
     queue: mpsc::UnboundedReceiver<Job<R>>,
-    /// Taken off the queue while the disk was full.
+    /// Jobs dequeued while the disk was full.
     backlog: VecDeque<Job<R>>,
     tail: Option<Tail>,
-    /// Everything in front of this offset of the tail is synced.
+    /// The synced length of the active segment.
     synced: u64,
     segments: VecDeque<Segment>,
     next_sequence: u64,
     last: Option<Position>,
-    /// Records that go to the tail's offset with the next write.
+    /// Encoded records for the next write.
     buffer: Vec<u8>,
     committed: Option<Position>,
     bugs: Bugs,
@@ -92,7 +87,7 @@ impl<R: AsyncRuntime> Writer<R> {
         }
     }
 
-    /// Works until it is closed, or nobody is left to give it work.
+    /// Runs until it is closed or all job senders are dropped.
     pub(crate) async fn run(mut self) {
         loop {
             let (jobs, close) = self.take().await;
@@ -102,7 +97,7 @@ impl<R: AsyncRuntime> Writer<R> {
             let (mut waiting, mut syncs) = (Vec::new(), Vec::new());
             let result = self.work(jobs, &mut waiting, &mut syncs).await;
             let failure = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
-            // Before anybody is told, who may ask why.
+            // Record the failure before waking callers, which may query it.
             if let Some(error) = result.as_ref().err().filter(|error| !passes(error)) {
                 self.shared.failure.get_or_init(|| error.to_string());
             }
@@ -116,20 +111,20 @@ impl<R: AsyncRuntime> Writer<R> {
                 return self.refuse(&error).await;
             }
             for done in syncs {
-                // Who asked may have stopped waiting.
+                // The caller may have stopped waiting.
                 let _ = done.send(());
             }
             self.note_committed().await;
             if let Some(done) = close {
                 self.sync_note().await;
-                // Who closed may have stopped waiting.
+                // The caller may have stopped waiting.
                 let _ = done.send(());
                 return;
             }
         }
     }
 
-    /// Waits for work, and takes all there is up to a limit. A close ends it.
+    /// Waits for jobs and returns a batch, ending at the size limit or a close request.
     async fn take(&mut self) -> (Vec<Job<R>>, Option<oneshot::Sender<()>>) {
         let mut jobs = Vec::new();
         let mut bytes = 0_u64;
@@ -151,7 +146,7 @@ impl<R: AsyncRuntime> Writer<R> {
         (jobs, None)
     }
 
-    /// Answers everything with the failure from now on.
+    /// Fails all further jobs with this error.
     async fn refuse(mut self, error: &io::Error) {
         while let (jobs, None) = self.take().await {
             if jobs.is_empty() {
@@ -244,13 +239,12 @@ impl<R: AsyncRuntime> Writer<R> {
         self.flush().await?;
         self.begin_segment(0).await?;
         let ends = self.segments.iter().filter_map(|segment| segment.last);
-        // Who asked may have stopped.
+        // The caller may have stopped waiting.
         let _ = done.send(ends.map(|last| last.index).max().unwrap_or(0));
         Ok(())
     }
 
-    /// Puts a record behind the others, in a new file if this one has no room for it. The record
-    /// is made for what is durable in its file.
+    /// Buffers a record, starting a new segment if it does not fit. The closure builds the record from its segment's synced offset.
     async fn put<T: format::StableFormat>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
@@ -267,11 +261,11 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Leaves the file, all of which is durable, for a new one with room for at least one record.
+    /// Closes the current segment durably and starts one that fits at least one record.
     async fn begin_segment(&mut self, record_bytes: u64) -> io::Result<()> {
         if let Some(tail) = self.tail.take() {
             if tail.offset > self.synced {
-                // A note of what is committed, which nothing waited for.
+                // Only an unsynced commit marker can remain.
                 tail.file.sync().await?;
             }
             self.segments.push_back(Segment { sequence: tail.sequence, last: self.last });
@@ -296,7 +290,7 @@ impl<R: AsyncRuntime> Writer<R> {
         let (member, previous) = (self.member.0, self.last.map(v1::Position::from));
         let head = format::to_vec(&v1::Segment { durable: 0, member, sequence, previous });
         let offset = head.len() as u64;
-        // A record may grow by the size of an offset when it moves here.
+        // Re-encoding for the new segment may grow the record by the size of an offset.
         let reserved =
             self.segment_bytes.max(offset.saturating_add(record_bytes).saturating_add(16));
         let file = self.disk.create(&segment_name(sequence)).await?;
@@ -306,7 +300,7 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(Tail { file, sequence, offset, reserved })
     }
 
-    /// Writes and syncs what is in the buffer.
+    /// Writes and syncs the buffer.
     async fn flush(&mut self) -> io::Result<()> {
         let Some(tail) = self.tail.as_mut().filter(|_| !self.buffer.is_empty()) else {
             return Ok(());
@@ -336,12 +330,11 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Notes what is committed behind the last write, without a sync. Nothing depends on it: it
-    /// lets a restart apply the log at once, and is a witness that what is in front of it was
-    /// durable.
+    /// Appends a commit marker without syncing. It is optional: it lets a restart apply the log immediately, and proves that earlier
+    /// records were durable.
     async fn note_committed(&mut self) {
         if let Some(job) = self.queue.next().now_or_never().flatten() {
-            // The next write takes the note along.
+            // The next write will include the marker.
             self.backlog.push_back(job);
             return;
         }
@@ -355,22 +348,22 @@ impl<R: AsyncRuntime> Writer<R> {
         }
         match tail.file.write(tail.offset, Bytes::from(bytes)).await {
             Ok(()) => tail.offset = end,
-            // The next write of something that matters meets the same disk.
-            Err(error) => tracing::warn!(%error, "noting what is committed"),
+            // If the error persists, the next real write reports it.
+            Err(error) => tracing::warn!(%error, "cannot write the commit marker to the log"),
         }
     }
 
-    /// Makes the note durable, so that a member that was stopped in order has its witness.
+    /// Syncs the commit marker, so that it survives a clean shutdown.
     async fn sync_note(&mut self) {
         let Some(tail) = self.tail.as_ref().filter(|tail| tail.offset > self.synced) else {
             return;
         };
         if let Err(error) = tail.file.sync().await {
-            tracing::warn!(%error, "syncing the note of what is committed");
+            tracing::warn!(%error, "cannot sync the log's commit marker");
         }
     }
 
-    /// Removes whole files that hold nothing behind an index.
+    /// Removes the segments that end at or before an index.
     async fn purge(&mut self, upto: u64) -> io::Result<()> {
         while self
             .segments
@@ -384,11 +377,10 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Says that the log cannot grow and waits a while. Purges are carried out meanwhile, because
-    /// they are what may make room; everything else keeps its order.
+    /// Reports the disk as full and sleeps. Purges run meanwhile, because they may free space; other jobs keep their order.
     async fn wait_for_room(&mut self, error: &io::Error) -> io::Result<()> {
         if !self.shared.room.is_full() {
-            tracing::warn!(%error, "the log cannot grow, and waits until it can");
+            tracing::warn!(%error, "the log cannot grow; retrying");
         }
         self.shared.room.set_full(true);
         R::sleep(FULL_PAUSE).await;

@@ -1,4 +1,4 @@
-//! Reading a snapshot: all of it is checked before any of it is believed.
+//! Snapshot reader. The whole file is verified before any of it is used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::record::{Outcome, Record, Revision, TransactionId};
 use crate::state::{Outcomes, State, StoredOutcome};
 use crate::view::View;
 
-/// How much is read at once. A block that is larger is read whole.
+/// Read size. Larger blocks are still read in full.
 const READ_BYTES: usize = 256 * 1024;
 
-/// The state in a file, and the file's length. Records that are `known` are shared with that view, so that a member which is behind
-/// does not hold the state twice.
+/// Returns a file's state and length. Records found in `known` are shared with that view, so that a lagging member does not hold the state
+/// twice.
 pub(crate) async fn read(
     file: &Arc<dyn DiskFile>,
     known: &View,
@@ -23,7 +23,7 @@ pub(crate) async fn read(
     walk(file, Some(known)).await
 }
 
-/// The same, but the state has no records: they are only checked.
+/// Verifies a snapshot and returns its state without records.
 pub(crate) async fn check(file: &Arc<dyn DiskFile>) -> Result<(State, u64), StoreError> {
     walk(file, None).await
 }
@@ -64,7 +64,7 @@ struct Input<'a> {
     /// Where the window ends in the file.
     offset: u64,
     window: Vec<u8>,
-    /// How much of the window has been taken.
+    /// Number of window bytes consumed.
     begin: usize,
     checksum: u32,
 }
@@ -74,7 +74,7 @@ impl Input<'_> {
         self.offset.saturating_sub((self.window.len() - self.begin) as u64)
     }
 
-    /// The next frame, without taking it.
+    /// Returns the next frame without consuming it.
     async fn peek(&mut self) -> Result<Frame<'_>, StoreError> {
         loop {
             match Frame::read(&self.window[self.begin..]) {
@@ -122,7 +122,7 @@ struct Content {
     view: View,
     outcomes: Outcomes,
     outcome_count: u64,
-    /// Records that were checked and not kept.
+    /// Number of records verified but not retained.
     passed: u64,
 }
 

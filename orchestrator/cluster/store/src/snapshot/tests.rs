@@ -1,4 +1,4 @@
-//! Snapshots: what goes in comes out, and nothing else does.
+//! Snapshot round-trip and corruption tests.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn transact(id: u64, guards: Vec<Guard>, operations: Vec<Operation>) -> Command 
     Command::Transact { transaction, basis: 0 }
 }
 
-/// A state with everything in it that a state can have.
+/// Builds a state that uses every field.
 fn state(keys: u64, value_bytes: usize) -> State {
     let mut state = State::new();
     let mut index = 0;
@@ -67,7 +67,7 @@ fn assert_same(one: &State, other: &State) {
 }
 
 #[test]
-fn state_comes_back_whole_after_a_power_cut() {
+fn snapshot_round_trips_after_power_loss() {
     for (keys, value_bytes) in [(2, 0), (50, 10), (3000, 300), (20, 200_000), (9000, 1)] {
         let disk = MemoryDisk::new();
         let (snapshots, none) = open(&disk).unwrap();
@@ -82,7 +82,7 @@ fn state_comes_back_whole_after_a_power_cut() {
 }
 
 #[test]
-fn snapshot_with_any_byte_flipped_or_cut_off_is_not_taken() {
+fn corrupt_or_truncated_snapshot_is_rejected() {
     let disk = MemoryDisk::new();
     block_on(open(&disk).unwrap().0.write(&state(30, 5))).unwrap();
     let sound = disk.contents("snapshot").unwrap();
@@ -97,7 +97,7 @@ fn snapshot_with_any_byte_flipped_or_cut_off_is_not_taken() {
 }
 
 #[test]
-fn snapshot_without_one_of_its_blocks_is_not_taken() {
+fn snapshot_with_missing_block_is_rejected() {
     let disk = MemoryDisk::new();
     block_on(open(&disk).unwrap().0.write(&state(3000, 300))).unwrap();
     let sound = disk.contents("snapshot").unwrap();
@@ -125,7 +125,7 @@ fn older_state_never_replaces_a_newer_snapshot() {
 }
 
 #[test]
-fn full_disk_leaves_the_snapshot_that_is_there() {
+fn full_disk_keeps_existing_snapshot() {
     let disk = MemoryDisk::new();
     let (snapshots, _) = open(&disk).unwrap();
     let older = state(20, 5);
@@ -139,7 +139,7 @@ fn full_disk_leaves_the_snapshot_that_is_there() {
 }
 
 #[test]
-fn distrusted_snapshot_is_written_again_from_memory() {
+fn corrupt_snapshot_is_rewritten_from_memory() {
     let disk = MemoryDisk::new();
     let (snapshots, _) = open(&disk).unwrap();
     let written = state(20, 5);
@@ -152,7 +152,7 @@ fn distrusted_snapshot_is_written_again_from_memory() {
 }
 
 #[test]
-fn snapshot_that_arrives_while_the_key_changes_gets_the_new_one_and_shares_what_is_known() {
+fn snapshot_received_in_rotation_is_rekeyed_and_shares_records() {
     let (state, sent, disk) = (state(100, 100), MemoryDisk::new(), MemoryDisk::new());
     block_on(open(&sent).unwrap().0.write(&state)).unwrap();
     let with_keys = |disk: &MemoryDisk| {

@@ -1,11 +1,9 @@
-//! The outcomes of recent transactions, so that one sent twice happens once.
+//! Deduplication cache of recent transaction outcomes, which makes retries idempotent.
 //!
-//! Bounded by number and bytes, never by a clock, so that every member forgets the same ones at
-//! the same place of the log. Forgetting must not turn a late retry into a second execution, so
-//! every transaction carries a *basis*: a log position applied somewhere before it was first
-//! sent. Its first execution, if there was one, stands behind its basis. As long as nothing that
-//! stands behind the basis has been forgotten, an unknown id is a new transaction; else it is
-//! refused as too old to judge.
+//! It is bounded by count and size, never by time, so all members evict the same entries at the same log index. Eviction must not let a
+//! late retry execute twice, so each transaction carries a *basis*: a log index applied on some member before its first attempt. Any
+//! earlier execution is after the basis. If nothing after the basis has been evicted, an unknown ID is new. Otherwise the transaction is
+//! rejected as expired.
 
 use std::sync::Arc;
 
@@ -13,13 +11,13 @@ use imbl::{OrdMap, Vector};
 
 use crate::record::{Outcome, Record, Revision, TransactionId};
 
-/// How many outcomes are kept: half a second of the highest rate that the log reaches, hours of a
-/// quiet cluster's, for about half a MiB. A leader change pauses the log, so it uses up none.
+/// Number of cached outcomes, about 0.5 MiB: half a second at peak throughput, or hours in a quiet cluster. A leader change pauses the log,
+/// so it evicts none.
 const CAPACITY: usize = 8192;
-/// How many bytes of records refused outcomes may keep alive.
+/// Maximum record bytes retained by outcomes with failed guards.
 const REFUSED_BYTES: usize = 2 * 1024 * 1024;
 
-/// What is known of an id.
+/// The result of looking up a transaction ID.
 pub(crate) enum OutcomeLookup {
     Outcome(Outcome),
     Forgotten,
@@ -56,7 +54,7 @@ pub(crate) struct Outcomes {
     by_id: OrdMap<TransactionId, StoredOutcome>,
     order: Vector<(u64, TransactionId)>,
     refused_bytes: usize,
-    /// Everything up to this log position may have been forgotten.
+    /// Outcomes up to this log index may have been evicted.
     forgotten: u64,
 }
 
@@ -79,7 +77,7 @@ impl Outcomes {
         self.restore(index, id, kept);
     }
 
-    /// Adds one in the order of the log.
+    /// Adds an outcome. Calls must be in log order.
     pub(crate) fn restore(&mut self, index: u64, id: TransactionId, kept: StoredOutcome) {
         self.refused_bytes += kept.bytes();
         self.by_id.insert(id, kept);
@@ -97,17 +95,17 @@ impl Outcomes {
         }
     }
 
-    /// Up to where outcomes may have been forgotten.
+    /// Returns the log index up to which outcomes may have been evicted.
     pub(crate) fn forgotten(&self) -> u64 {
         self.forgotten
     }
 
-    /// An empty memory that has forgotten everything up to a position.
+    /// Creates an empty cache that has evicted everything up to an index.
     pub(crate) fn after(forgotten: u64) -> Self {
         Self { forgotten, ..Self::default() }
     }
 
-    /// All of them, oldest first.
+    /// Iterates over the outcomes, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, TransactionId, &StoredOutcome)> {
         self.order.iter().filter_map(|(index, id)| Some((*index, *id, self.by_id.get(id)?)))
     }
@@ -128,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn remembered_id_is_answered_with_its_first_outcome() {
+    fn cached_id_returns_its_first_outcome() {
         let outcomes = filled(3);
         let OutcomeLookup::Outcome(outcome) = outcomes.recall(TransactionId(2), 0) else {
             panic!("the outcome is kept");
@@ -137,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_id_is_refused_and_a_new_one_is_not() {
+    fn evicted_id_is_rejected_and_new_id_is_accepted() {
         let last = CAPACITY as u64 + 10;
         let outcomes = filled(last);
         assert!(matches!(outcomes.recall(TransactionId(3), 2), OutcomeLookup::Forgotten));

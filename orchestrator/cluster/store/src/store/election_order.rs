@@ -1,17 +1,16 @@
-//! Who asks for votes when the leader has fallen silent, and when.
+//! Leader election order, for fast failover.
 //!
-//! Openraft has each voter wait for a random time once the leader's lease is over, so that seldom two ask at once and divide the
-//! votes between them. It would be the longest part of the time in which nobody can write. Here they ask in turns instead, by their ids
-//! and counted from when they last heard the leader, which all of them did at nearly the same time: the first that lives and
-//! has the whole log wins.
+//! After the leader's lease expires, openraft waits a random time to avoid split votes, which would dominate write downtime. Here voters
+//! instead campaign in ID order, timed from the last heartbeat, which all received at nearly the same time. The first live voter with a
+//! complete log wins.
 //!
 //! ```text
-//!  last heard        the lease is over  1st   2nd   3rd turn                openraft's own time, at random
+//!  last heartbeat      lease expires    1st   2nd   3rd voter               openraft's random timeout
 //!  ───┼──────────────────────┼───────────┼─────┼─────┼──── … ───────────────┼──────────────────────────┼──►
 //! ```
 //!
-//! This only decides when to ask. Openraft does ask, and changes nothing before a majority has answered that it neither hears the leader
-//! nor has more of the log. What the turns do not settle, its own time does.
+//! This module only chooses the time. openraft runs a pre-vote, which changes nothing until a majority reports neither a live leader nor a
+//! longer log. Its random timeout remains the fallback.
 
 use std::sync::{PoisonError, Weak};
 
@@ -35,12 +34,12 @@ pub(super) async fn stand_in_turn<R: AsyncRuntime>(core: Weak<Core<R>>) {
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Notes that the leader lives.
+    /// Records contact with the leader.
     pub(super) fn hear_leader(&self) {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = R::Instant::now();
     }
 
-    /// When this member may ask for votes, if the leader is not heard until then.
+    /// Returns when this member may campaign if the leader stays silent.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "configured timings, times the number of voters"
@@ -53,13 +52,13 @@ impl<R: AsyncRuntime> Core<R> {
             .take_while(|id| *id != metrics.id)
             .filter(|id| Some(*id) != metrics.current_leader)
             .count();
-        // By the end of a turn, whoever had it has the others' votes, or will not get them.
+        // One slot is long enough for a candidate to win or lose.
         let (timings, turns) = (&self.config.timings, before as u32 + 1);
         let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         heard + timings.election_max + timings.heartbeat / 2 * turns
     }
 
-    /// Asks for votes, once in each silence. While no leader is known an election is under way, which is left to openraft.
+    /// Campaigns once per leader timeout. If no leader is known, an election is already running and is left to openraft.
     async fn stand(&self) {
         self.hear_leader();
         let may_lead = !self.is_damaged() && !self.fence.is_asking();
@@ -68,7 +67,7 @@ impl<R: AsyncRuntime> Core<R> {
             && follows
             && let Err(fatal) = self.raft.trigger().elect(true).await
         {
-            tracing::debug!(%fatal, "no votes can be asked for");
+            tracing::debug!(%fatal, "cannot start an election");
         }
     }
 }

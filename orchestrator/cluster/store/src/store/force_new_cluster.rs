@@ -1,11 +1,11 @@
-//! Founding the store anew with one survivor, when the others are lost.
+//! Quorum recovery: forces a new single-member cluster from one survivor (the counterpart of etcd's --force-new-cluster).
 //!
 //! ```text
-//!   order, durable ──► opened next: a vote in the next era ──► an entry: this member alone ──► the order is removed
+//!   durable recovery marker ──► next open: vote in a new epoch ──► single-member membership entry ──► marker removed
 //! ```
 //!
-//! Whatever the member has stays, committed or not, and everything after it is of a later era ([`crate::epoch_fence`]). The order decides:
-//! wherever the power is cut before it is durable, nothing has happened, and behind it each opening goes on until it is done.
+//! All local entries are kept, committed or not, and later ones belong to a new recovery epoch ([`crate::epoch_fence`]). The marker is the
+//! commit point: a power loss before it is durable changes nothing, and afterwards every open resumes the recovery until it is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,23 +27,23 @@ const ORDER: &str = "founding";
 const NEW: &str = "founding-new";
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Stops, and leaves the order.
+    /// Stops the member and writes the recovery marker.
     pub(super) async fn order_founding(&self) -> Result<(), StoreError> {
         self.serves()?;
         let me = self.member();
         if !self.status().membership.is_voter(me) {
-            return Err(StoreError::Membership { reason: "this member has no vote".into() });
+            return Err(StoreError::Membership { reason: "this member is not a voter".into() });
         }
-        // What it would vote for or keep from now on would be a promise to the old store.
+        // Stop first, because any further vote or acknowledgement would be a promise to the old cluster.
         self.shut_down().await;
         let last = self.log.shared.memory().last().map_or(0, |last| last.term);
         let term = founding_term(last.max(self.ballot().term), me);
         let written = write_order(&*self.disk, me, term).await;
-        written.map_err(|error| StoreError::disk("ordering to found the store anew", error))
+        written.map_err(|error| StoreError::disk("writing the quorum recovery marker", error))
     }
 }
 
-/// The order is the vote by which the store is founded.
+/// The marker holds the vote that starts the new epoch.
 async fn write_order(disk: &dyn Disk, member: MemberId, term: u64) -> io::Result<()> {
     let (member, voted_for) = (member.0, member.0);
     let vote = v1::Vote { member, sequence: 0, term, voted_for, committed: false };
@@ -53,37 +53,39 @@ async fn write_order(disk: &dyn Disk, member: MemberId, term: u64) -> io::Result
     disk.sync_names().await
 }
 
-/// The term in which this member is to found the store anew.
+/// Returns the term in the recovery marker, if there is one.
 pub(super) async fn ordered(disk: &dyn Disk) -> Result<Option<u64>, StoreError> {
-    let failed = |error| StoreError::disk("looking for an order to found the store anew", error);
+    let failed = |error| StoreError::disk("reading the quorum recovery marker", error);
     let Some(file) = disk.open(ORDER).await.map_err(failed)? else { return Ok(None) };
     let length = file.length().await.map_err(failed)?;
     let bytes = file.read(0, length as usize).await.map_err(failed)?;
     let order = Frame::read(&bytes).and_then(|frame| frame.decode::<v1::Vote>());
     order.map(|order| Some(order.term)).map_err(|error| StoreError::Damaged {
-        what: format!("the order to found the store anew ({ORDER}): {error}"),
+        what: format!("cannot decode the quorum recovery marker ({ORDER}): {error}"),
     })
 }
 
-/// What there is to found a store with.
+/// The surviving state to recover from.
 pub(super) struct SurvivingState<'a, R: AsyncRuntime> {
     pub(super) disk: &'a dyn Disk,
     pub(super) log: &'a mut Log<R>,
-    /// The last entry that is in the state.
+    /// The last applied entry.
     pub(super) applied: Option<Position>,
     pub(super) members: &'a Membership,
 }
 
-/// Does it, or what is left of it to do. Gives the members of the new store.
+/// Runs or resumes the recovery and returns the new membership.
 pub(super) async fn found<R: AsyncRuntime>(
     remains: SurvivingState<'_, R>,
     me: MemberId,
     term: u64,
 ) -> Result<Membership, StoreError> {
     let SurvivingState { disk, log, applied, members } = remains;
-    let failed = |error| StoreError::disk("founding the store anew", error);
+    let failed = |error| StoreError::disk("recovering quorum", error);
     let Some(own) = members.members.get(&me).cloned() else {
-        return Err(StoreError::Membership { reason: "this member does not know its key".into() });
+        return Err(StoreError::Membership {
+            reason: "this member's key is missing from the stored membership".into(),
+        });
     };
     let alone =
         Membership { members: BTreeMap::from([(me, own)]), voters: vec![BTreeSet::from([me])] };
@@ -103,9 +105,9 @@ pub(super) async fn found<R: AsyncRuntime>(
         let entry = Entry { log_id: log_id(Position { term, index }), payload };
         let appended = log.blocking_append([entry]).await;
         appended.map_err(|error| failed(io::Error::other(error.to_string())))?;
-        tracing::warn!(%me, index, "the store is founded anew with what this member has");
+        tracing::warn!(%me, index, "recovered the store as a new cluster from this member's data");
     }
-    // What it has lost, nobody has any more.
+    // No peer remains that could restore lost entries.
     recover::unmark(disk).await?;
     disk.remove(ORDER).await.map_err(failed)?;
     disk.sync_names().await.map_err(failed)?;

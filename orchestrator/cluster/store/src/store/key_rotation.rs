@@ -1,7 +1,7 @@
-//! How a member gets rid of the key before its current one, or of what it wrote before it had any ([`crate::encryption`]).
+//! Encryption key rotation: rewrites data that uses the previous key or no key, then erases that key ([`crate::encryption`]).
 //!
-//! Only the keys' file remembers that this is under way: after a restart it begins again, and each step may be made twice. The log
-//! in memory is not touched, so members that are behind notice nothing.
+//! Only the key file records a rotation in progress. After a restart it starts over, and each step is idempotent. The in-memory log is
+//! untouched, so lagging members are unaffected.
 
 use std::io;
 
@@ -12,39 +12,39 @@ use super::{Core, Store};
 use crate::encryption::KeyStatus;
 use crate::error::StoreError;
 
-/// How far it has come.
+/// Rotation progress.
 #[derive(Debug, Default)]
 pub(super) enum Rotation {
     #[default]
     NotBegun,
-    /// The log was asked to go on in a new file.
+    /// A new log segment has been requested.
     Cutting(oneshot::Receiver<u64>),
-    /// No older file of the log has anything behind this index.
+    /// All older segments end at or before this index.
     Cut(u64),
 }
 
 impl<R: AsyncRuntime> Store<R> {
-    /// The key that this member's files are written with; none while they are in the clear.
+    /// Returns the current encryption key's status, or `None` while files are plaintext.
     #[must_use]
     pub fn key(&self) -> Option<KeyStatus> {
         self.core.keys.status()
     }
 
-    /// Writes with a new key from now on, whose number is at least `least`; all else follows by itself, until [`KeyStatus::alone`].
-    /// Does nothing while that is under way for the current one. `now_seconds`: since 1970.
+    /// Switches writes to a new key numbered at least `least`. The rotation then continues in the background until [`KeyStatus::alone`].
+    /// Does nothing while a rotation is in progress. `now_seconds` is Unix time.
     ///
-    /// From the first key on, only programs that know [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) read this member's disk.
+    /// After the first key, only versions that support [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read this disk.
     ///
     /// # Errors
-    /// [`StoreError::Disk`]; also if there is no [`Config::encryption`](crate::Config).
+    /// [`StoreError::Disk`], also if [`Config::encryption`](crate::Config) is unset.
     pub async fn rotate_key(&self, least: u64, now_seconds: u64) -> Result<(), StoreError> {
         let added = self.core.keys.add(least, now_seconds, false).await;
-        added.map_err(|error| StoreError::disk("keeping a new key", error))
+        added.map_err(|error| StoreError::disk("storing a new encryption key", error))
     }
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Goes as far as can be gone now. Never waits for room on the disk: making some is the caller's business too.
+    /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for freeing it.
     pub(super) async fn rotate(&self, rotation: &mut Rotation) {
         let (key, applied) = (self.keys.status(), self.replica.state().applied);
         let (Some(KeyStatus { alone: false, .. }), Some(applied)) = (key, applied) else { return };
@@ -61,7 +61,9 @@ impl<R: AsyncRuntime> Core<R> {
         {
             match self.retire(index).await {
                 Ok(()) => *rotation = Rotation::NotBegun,
-                Err(error) => tracing::warn!(%error, "the former key is still needed"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot retire the previous encryption key yet")
+                }
             }
         }
     }
@@ -70,12 +72,13 @@ impl<R: AsyncRuntime> Core<R> {
         self.snapshot().await?;
         let current = self.snapshots.current().filter(|it| self.snapshots.has_current_key(it));
         if current.and_then(|it| it.applied).is_none_or(|covered| covered.index < index) {
-            // One from the leader has come in between.
+            // A snapshot from the leader was installed in the meantime.
             return Err(StoreError::Timeout);
         }
         let removed = R::timeout(self.config.timings.request, self.log.remove_files(index)).await;
-        let failed =
-            |error: io::Error| StoreError::disk("removing what the former key opens", error);
+        let failed = |error: io::Error| {
+            StoreError::disk("removing files encrypted with the previous key", error)
+        };
         removed.map_err(|_| StoreError::Timeout)?.map_err(failed)?;
         self.keys.forget_former().await.map_err(failed)
     }

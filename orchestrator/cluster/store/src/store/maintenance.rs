@@ -1,5 +1,5 @@
-//! What a member does unasked, once in a while: snapshots, getting rid of a former key, compaction of the history, telling the
-//! others what it understands and using what all do, and noticing that the consensus has stopped.
+//! Periodic store maintenance: snapshots, key retirement, history compaction, feature level negotiation and detecting that Raft has
+//! stopped.
 
 use std::sync::Weak;
 
@@ -26,19 +26,19 @@ pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, interval: std
         }
         let running = core.raft.metrics().borrow_watched().running_state.clone();
         if let Err(fatal) = running {
-            tracing::error!(%fatal, "the consensus has stopped");
+            tracing::error!(%fatal, "Raft has stopped");
             return core.replica.close(&fatal.to_string());
         }
         core.look_after(&mut marks).await;
     }
 }
 
-/// What one round of maintenance remembers for the next.
+/// State carried between maintenance rounds.
 struct MaintenanceState<R: AsyncRuntime> {
-    /// When which revision was current, by this member's clock.
+    /// Samples of the current revision, timed by the local clock.
     passed: std::collections::VecDeque<(R::Instant, Revision)>,
     announced: bool,
-    /// Up to where openraft was last asked to let go of the log; asking for less would take that back.
+    /// The last purge index requested from openraft. Requesting a lower one would undo it.
     purged: u64,
     rotation: Rotation,
 }
@@ -56,7 +56,7 @@ impl<R: AsyncRuntime> Core<R> {
         if self.wants_snapshot()
             && let Err(error) = self.snapshot().await
         {
-            tracing::warn!(%error, "a snapshot could not be made");
+            tracing::warn!(%error, "cannot write a snapshot");
         }
         self.rotate(&mut marks.rotation).await;
         self.purge(marks).await;
@@ -80,7 +80,7 @@ impl<R: AsyncRuntime> Core<R> {
                 || self.log.bytes() >= limits.snapshot_bytes)
     }
 
-    /// Writes a snapshot, and only then lets openraft know of it, which lets go of the log behind it.
+    /// Writes a snapshot and only then notifies openraft, which releases the log that it covers.
     pub(super) async fn snapshot(&self) -> Result<(), StoreError> {
         let state = self.replica.state();
         if state.applied.is_none() {
@@ -93,20 +93,19 @@ impl<R: AsyncRuntime> Core<R> {
         self.raft.trigger().snapshot().await.map_err(|fatal| stopped(&fatal))
     }
 
-    /// Lets go of the log behind the snapshot, but for what members that are a little behind may need: so many records, and
-    /// fewer if those are large.
+    /// Purges the log covered by the snapshot, except for a tail kept for lagging members and bounded by count and size.
     async fn purge(&self, marks: &mut MaintenanceState<R>) {
         let limits = self.limits();
         let Some(covered) = self.snapshots.current().and_then(|snapshot| snapshot.applied) else {
             return;
         };
         let by_number = covered.index.checked_sub(limits.keep_records);
-        // What is kept counts towards the next snapshot.
+        // The retained tail counts towards the next snapshot threshold.
         let kept_bytes = (self.config.log.snapshot_bytes / 2).max(limits.snapshot_bytes / 8);
         let by_size = self.log.index_leaving(kept_bytes);
         let Some(upto) = by_number.max(by_size) else { return };
         let upto = upto.min(covered.index);
-        // What a slow follower still reads is kept for now, so the same is asked again until it is done.
+        // Entries that a slow follower is still reading are not purged yet, so repeat the request until they are.
         if upto < marks.purged || self.log.purged() >= Some(upto) {
             return;
         }
@@ -116,7 +115,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// As the leader, says which revisions have become older than the history is kept.
+    /// On the leader, proposes compaction of revisions older than the retention period.
     async fn compact(&self, marks: &mut MaintenanceState<R>) {
         let now = R::Instant::now();
         let timings = &self.config.timings;
@@ -144,7 +143,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Tells the cluster what it may use for all that this member cares, once, and again if it was forgotten.
+    /// Announces this member's feature level if the replicated state does not have it.
     async fn announce(&self, marks: &mut MaintenanceState<R>) {
         let (member, knows) = (self.member(), self.config.offers);
         marks.announced = self.replica.announced(member) == Some(knows);
@@ -158,7 +157,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// As the leader, lets the cluster use what every member has announced.
+    /// On the leader, raises the feature level to the lowest one announced by the members.
     async fn raise(&self) {
         if self.leader() != Some(self.member()) {
             return;

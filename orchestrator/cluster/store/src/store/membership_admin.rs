@@ -1,4 +1,4 @@
-//! The leader's part in who belongs to the store.
+//! Leader-side implementation of Raft membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::member::MemberId;
 use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 
-/// Whoever lacks no more than this many entries has nearly all: some batches are always on their way.
+/// Maximum lag, in entries, of a caught-up member. Some batches are always in flight.
 const BEHIND_MAX: u64 = 2_000;
 
 impl<R: AsyncRuntime> MembershipAdmin for Store<R> {
@@ -78,7 +78,7 @@ impl<R: AsyncRuntime> Core<R> {
             }
             MemberChange::Dismiss(member) => ChangeMembers::RemoveNodes([member].into()),
             MemberChange::Elect(voters) => ChangeMembers::ReplaceAllVoters(voters),
-            // Openraft goes on to the newer of two sets, whatever is asked of it.
+            // Any change, even an empty one, makes openraft leave joint consensus for the newer set.
             MemberChange::Settle => ChangeMembers::AddVoterIds(BTreeSet::new()),
         };
         let unchanged = [

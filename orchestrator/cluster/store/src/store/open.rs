@@ -1,9 +1,8 @@
-//! From a disk to a running member.
+//! Store startup: loads the vote, snapshot and log, and checks that they are consistent.
 //!
-//! What is read: the vote, the snapshot, the log; and whether they fit together. If something is
-//! missing that had been promised, then either other members can make up for it, and this one
-//! starts as damaged ([`super::repair`]), or nobody can, and it does not start. A survivor that was told to go on without the others
-//! does so here ([`super::force_new_cluster`]), and one that may be such another has to ask first ([`super::peer_probe`]).
+//! If acknowledged data is missing, the member starts as damaged when peers can restore it ([`super::repair`]), and fails otherwise. A
+//! requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed one probes its peers first
+//! ([`super::peer_probe`]).
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -35,7 +34,7 @@ use crate::snapshot::Snapshots;
 use crate::state::State;
 use crate::transport::Transport;
 
-/// What a disk holds, made to fit together.
+/// The disk's contents, made consistent.
 struct LoadedState {
     vote: VoteFile,
     snapshots: Snapshots,
@@ -68,7 +67,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     let shared = (log.shared.clone(), queue);
     let (files, bytes) = ((disk.clone(), keys.clone()), config.log.segment_bytes);
     let writer = Writer::<R>::new(files, config.member, bytes, shared, recovered, config.bugs);
-    // A task that is not joined runs on.
+    // Dropping the handle detaches the task.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
     if let Some(term) = force_new_cluster::ordered(&*disk).await? {
@@ -93,9 +92,9 @@ pub(super) async fn open<R: AsyncRuntime>(
     };
     let machine = StateMachine::new(replica.clone(), snapshots.clone(), config.supports);
     let raft_config = Arc::new(raft_config(&config, !damaged && others.is_empty())?);
-    let raft = Raft::new(config.member, raft_config, network, log.clone(), machine).await.map_err(
-        |fatal| StoreError::Damaged { what: format!("the consensus does not start: {fatal}") },
-    )?;
+    let raft = Raft::new(config.member, raft_config, network, log.clone(), machine)
+        .await
+        .map_err(|fatal| StoreError::Damaged { what: format!("cannot start Raft: {fatal}") })?;
     if let Some(members) = members {
         settle(&raft, &config, &members, damaged).await;
     }
@@ -137,19 +136,18 @@ async fn give_first_key(
         return Ok(());
     };
     let added = keys.add(0, now_seconds, true).await;
-    added.map_err(|error| StoreError::disk("keeping the first key", error))
+    added.map_err(|error| StoreError::disk("storing the first encryption key", error))
 }
 
-/// Whom a voter has to ask before it takes part again. What a member without a vote keeps decides nothing, and nobody goes on without
-/// the only voter.
+/// Returns the peers to probe at startup. There are none for a learner, which affects no quorum, or for a sole voter, which no recovery can
+/// exclude.
 fn others(members: &Membership, me: MemberId) -> Vec<MemberId> {
     let asks = members.is_voter(me) && !members.is_alone(me);
     let others = members.members.keys().copied().filter(|id| asks && *id != me);
     others.collect()
 }
 
-/// A member that has a cluster says so from the first moment; and one that is alone need not wait
-/// for a leader that cannot come.
+/// Waits until the membership is visible in the status. A sole voter also starts an election immediately.
 async fn settle<R: AsyncRuntime>(
     raft: &Raft<TypeConfig<R>, StateMachine>,
     config: &Config,
@@ -160,7 +158,7 @@ async fn settle<R: AsyncRuntime>(
         && !damaged
         && let Err(fatal) = raft.trigger().elect(false).await
     {
-        tracing::error!(%fatal, "the consensus stopped at once");
+        tracing::error!(%fatal, "Raft stopped during startup");
     }
     let knows = raft
         .wait(Some(config.timings.election_max))
@@ -170,7 +168,7 @@ async fn settle<R: AsyncRuntime>(
         )
         .await;
     if let Err(error) = knows {
-        tracing::warn!(%error, "the consensus is slow to start");
+        tracing::warn!(%error, "Raft is slow to start");
     }
 }
 
@@ -187,8 +185,7 @@ async fn load(
     let already = recover::is_marked(&**disk).await?;
     let voted = recovered.memory.last().is_none_or(|last| last.term == 0) || vote.is_some();
     if !voted {
-        let what = "the vote is gone and the log is not; this member must be removed from the \
-                    cluster and its disk made blank";
+        let what = "the log exists but the vote is missing; remove this member from the cluster and wipe its disk";
         return Err(StoreError::Damaged { what: what.into() });
     }
     let (snapshots, state, lost) = match opened {
@@ -204,7 +201,7 @@ async fn load(
         .map_or(0, |applied| applied.index.saturating_add(1));
     let hole = recovered.memory.previous.is_some_and(|previous| previous.index >= base);
     let damage = lost
-        .or_else(|| hole.then(|| "the log does not reach back to the snapshot".to_owned()))
+        .or_else(|| hole.then(|| "there is a gap between the snapshot and the log".to_owned()))
         .or_else(|| {
             recovered.damage.map(|damage| format!("the log from entry {} on", damage.from))
         });
@@ -213,8 +210,7 @@ async fn load(
         if members.is_none() {
             members = snapshots.peek_membership().await?;
         }
-        // If not even that is left, then a leader will say who the members are, or there is none
-        // and this one stays damaged, which its status says.
+        // If the membership is lost too, a leader will supply it. Without a leader this member stays damaged, as its status shows.
         if members.is_some_and(|members| members.is_alone(member)) {
             return Err(StoreError::Damaged {
                 what: format!("{what}, and no other member has a copy"),
@@ -222,7 +218,7 @@ async fn load(
         }
         tracing::error!(
             what,
-            "damaged; following without a vote until a leader has made up for it"
+            "the store is damaged; replicating without voting until a leader has repaired it"
         );
         let from = recovered.damage.map_or(0, |damage| damage.from);
         recover::mark(&**disk, from).await?;
@@ -238,8 +234,7 @@ async fn load(
     Ok(LoadedState { vote: vote_file, snapshots, state, recovered, damaged })
 }
 
-/// Drops what a snapshot, installed just before a power cut, has overruled; and never claims that
-/// something is committed which is not there.
+/// Drops entries that conflict with a snapshot installed just before a power loss, and clears a commit position that is not in the log.
 fn fit(recovered: &mut RecoveredLog, state: Option<&State>) {
     let memory = &mut recovered.memory;
     if let Some(applied) = state.and_then(|state| state.applied)
@@ -250,7 +245,7 @@ fn fit(recovered: &mut RecoveredLog, state: Option<&State>) {
     memory.committed = memory.committed.filter(|committed| memory.holds(*committed));
 }
 
-/// The members, as far as the disk tells.
+/// Returns the latest membership on disk.
 fn last_membership(state: Option<&State>, recovered: &RecoveredLog) -> Option<Membership> {
     let entries = recovered.memory.entries.iter().rev();
     let in_log = entries.filter_map(|entry| match &entry.payload {
@@ -277,18 +272,18 @@ fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> 
         install_snapshot_timeout: millis(timings.snapshot_part),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::Never,
-        // One place decides what of the log goes: `maintain`. Two would take each other's decision back.
+        // Only `maintain` purges the log. Two purge policies would undo each other.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // Memory of the channels is taken as messages come, these are only limits.
+        // These are only limits: channel memory is allocated on demand.
         api_channel_size: Some(4096),
         notification_channel_size: Some(4096),
         enable_elect: elects,
         enable_pre_vote: Some(true),
-        // A damaged member comes back with less than it had, and says so by not voting.
+        // A damaged member restarts with a shorter log, and does not vote until it is repaired.
         allow_log_reversion: Some(true),
-        // Entries go to the followers while they are being synced here. A leader that came back in
-        // the same term without the last of them would give their places to others.
+        // Entries are replicated before they are synced locally. A leader that resumed its term without them would reuse their indices for
+        // different entries.
         enable_leader_restore: Some(false),
         backoff: format!("{}ms", millis(timings.heartbeat).saturating_mul(2)),
         ..RaftConfig::default()

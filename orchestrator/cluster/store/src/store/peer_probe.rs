@@ -1,5 +1,4 @@
-//! Asking the other members how far they are, which changes nothing there: the question is that of a member that would stand for
-//! election, and asks first.
+//! Probes of peers' terms and log positions. They use Raft pre-vote requests, which have no side effects.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -20,13 +19,13 @@ use crate::transport::{Message, MessageKind};
 
 const SUPERSEDED: &str = "superseded";
 
-/// Once somebody has answered, the others are waited for so many times the longest election. Connections to all of them are made
-/// at the same time, so who is there answers soon after the first, also where every other message is lost.
+/// Time to wait for the remaining peers after the first response, in maximum election timeouts. All are probed concurrently, so live peers
+/// respond soon, even at 50% message loss.
 const PATIENCE: u32 = 8;
 
-/// As long as a voter has not asked, it takes part in nothing. It needs the answer of all others; or that of one who leads a majority,
-/// which goes on with or without this member; or to have met somebody, and to have waited for the rest. While nobody is there, its
-/// vote would not help anybody either.
+/// Runs the startup probe, before which a voter does not participate. It ends when all peers have responded, when a leader with a quorum
+/// responds (that cluster proceeds regardless), or a timeout after the first contact. While no peer is reachable, this member's vote would
+/// be useless anyway.
 pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<MemberId>) {
     let questions = others.iter().map(|other| ask_until_answered(core.clone(), *other));
     let mut asked: FuturesUnordered<_> = questions.collect();
@@ -36,7 +35,7 @@ pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<Me
         let all = pin!(async { while asked.next().await.is_some() {} });
         select(all, pin!(core.until_led(&others))).await;
     };
-    // Late or not, who is silent now is taken for gone.
+    // Peers that have not responded by the timeout are considered down.
     let _ = R::timeout(core.config.timings.election_max.saturating_mul(PATIENCE), enough).await;
     if !core.fence.is_superseded() {
         core.fence.has_asked();
@@ -44,7 +43,7 @@ pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<Me
     }
 }
 
-/// Returns when a member has called this one. Those whom it knows may all have left while it was away.
+/// Resolves when any member contacts this one. All the peers it knows may have been replaced while it was down.
 async fn until_met<R: AsyncRuntime>(core: &Weak<Core<R>>) {
     while let Some(core) = core.upgrade().filter(|core| !core.fence.has_met()) {
         let pause = core.config.timings.heartbeat;
@@ -63,14 +62,13 @@ async fn ask_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberI
         };
         match question.await {
             Ok(_) => return,
-            Err(error) => tracing::debug!(%other, %error, "a member does not say how it is"),
+            Err(error) => tracing::debug!(%other, %error, "cannot probe a member"),
         }
         R::sleep(pause).await;
     }
 }
 
-/// Notes on the disk that the cluster has gone on without this member, as soon as that is known: who told may be gone when it starts
-/// the next time.
+/// Persists that this member is superseded as soon as it is known, because the reporting peer may be down at the next start.
 pub(super) async fn remember(disk: Arc<dyn Disk>, superseded: BoxFuture<'static, bool>) {
     if !superseded.await {
         return;
@@ -80,19 +78,19 @@ pub(super) async fn remember(disk: Arc<dyn Disk>, superseded: BoxFuture<'static,
         disk.sync_names().await
     };
     if let Err(error) = note.await {
-        tracing::warn!(%error, "the disk does not note that the cluster has gone on without this member");
+        tracing::warn!(%error, "cannot persist that the cluster was recovered without this member");
     }
 }
 
-/// Whether that was noted.
+/// Whether the superseded marker file exists.
 pub(super) async fn is_superseded(disk: &dyn Disk) -> Result<bool, StoreError> {
     let opened = disk.open(SUPERSEDED).await;
-    let failed = |error| StoreError::disk("looking whether the cluster has gone on", error);
+    let failed = |error| StoreError::disk("checking for the superseded marker", error);
     Ok(opened.map_err(failed)?.is_some())
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Returns when one of these leads, and has just been confirmed by a majority.
+    /// Resolves when one of these peers is a leader just confirmed by a quorum.
     async fn until_led(&self, others: &[MemberId]) {
         loop {
             let asked = others.iter().map(|other| self.ask_read_index(*other));
@@ -106,7 +104,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// The end of a member's log. What is given does not keep this member alive.
+    /// Probes a peer's last log position. The future does not keep this member alive.
     fn ask(
         &self,
         other: MemberId,
@@ -126,7 +124,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Of all other voters that answer now, whether they lead.
+    /// Returns, for each other reachable voter, whether it is a confirmed leader.
     pub(super) async fn led(&self) -> BTreeMap<MemberId, bool> {
         let members = self.status().membership;
         let others = members.members.keys().copied();
@@ -136,11 +134,11 @@ impl<R: AsyncRuntime> Core<R> {
         asked.filter_map(|(voter, leads)| async move { Some((voter, leads?)) }).collect().await
     }
 
-    /// Nothing if the member does not answer.
+    /// Returns `None` if the member is unreachable.
     async fn leads(&self, member: MemberId) -> Option<bool> {
         match self.call_for_read_index(member).await {
             Ok(v1::Reply::ReadIndex { .. }) => Some(true),
-            // A leader without a majority fails to answer in this way.
+            // A leader without a quorum replies with this error.
             Ok(_) | Err(CallError::Failed { .. }) => Some(false),
             Err(
                 CallError::Timeout { .. }
@@ -151,7 +149,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// The ends of the logs of all other members that answer now.
+    /// Returns the last log position of each reachable peer.
     pub(super) async fn ask_around(&self) -> BTreeMap<MemberId, Position> {
         let members = self.replica.state().membership;
         let others = members.members.keys().copied().filter(|id| *id != self.member());
@@ -163,7 +161,7 @@ impl<R: AsyncRuntime> Core<R> {
             .collect();
         asked
             .filter_map(|(other, answer)| async move {
-                // Whoever has nothing is there all the same.
+                // A peer with an empty log still counts as reachable.
                 answer.ok().map(|last| (other, last.unwrap_or_default()))
             })
             .collect()

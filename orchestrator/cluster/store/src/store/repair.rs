@@ -1,13 +1,11 @@
-//! How a member that lost a part of its log becomes whole again.
+//! Repair of a member that has lost part of its log.
 //!
-//! It must not vote, because it may have helped to commit what it lost, and a vote of its could
-//! elect a leader that lacks it too. It does follow: what a leader sends it is kept and
-//! acknowledged honestly. It is whole when it durably holds the last entry that a leader, which a
-//! quorum had just confirmed, had in its log when asked. Everything that this member ever
-//! acknowledged to that leader is up to there; and what was acknowledged to earlier leaders, and
-//! committed, that leader has, because it was elected without this member's vote since the loss.
+//! The member must not vote: it may have helped commit the lost entries, and its vote could elect a leader that also lacks them. It still
+//! replicates and acknowledges entries normally. It is repaired once it durably holds the last log entry reported by a quorum-confirmed
+//! leader. That covers everything it acknowledged to that leader. The leader also has all entries committed under earlier leaders, because
+//! this member has not voted since the loss.
 //!
-//! The mark on the disk outlives restarts; the leader is asked anew after each.
+//! The corruption marker survives restarts, and the leader is queried again after each.
 
 use std::sync::PoisonError;
 
@@ -17,15 +15,14 @@ use super::Core;
 use crate::log::recover;
 use crate::state::Position;
 
-/// After so many looks without success the leader is asked again: what it had then may have been
-/// overruled by another leader.
+/// Number of failed checks before querying the leader again, because a later leader may have overwritten the target entry.
 const LOOKS: u32 = 10;
 
-/// Whether this member is whole.
+/// Repair progress.
 #[derive(Debug)]
 pub(super) struct Repair {
     damaged: bool,
-    /// What it must hold to be whole, and how often that was looked for.
+    /// The entry that completes the repair, and the number of checks so far.
     wanted: Option<(Position, u32)>,
 }
 
@@ -40,7 +37,7 @@ impl<R: AsyncRuntime> Core<R> {
         self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged
     }
 
-    /// One look at whether this member is whole again.
+    /// Checks once whether the repair is complete.
     pub(super) async fn repair(&self) {
         if !self.is_damaged() {
             return;
@@ -70,11 +67,11 @@ impl<R: AsyncRuntime> Core<R> {
 
     async fn declare_whole(&self) {
         if let Err(error) = recover::unmark(&*self.disk).await {
-            tracing::warn!(%error, "the log is whole again, and the disk cannot note it");
+            tracing::warn!(%error, "the log is repaired, but the corruption marker cannot be removed");
             return;
         }
         self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged = false;
         self.raft.runtime_config().elect(!self.fence.is_asking());
-        tracing::info!("the log is whole again; this member votes");
+        tracing::info!("the log is repaired; this member votes again");
     }
 }

@@ -1,7 +1,7 @@
-//! Making revisions go on behind those of another store, of which this one is to take the place.
+//! Revision bump, for a store that replaces another and must continue after its revisions (the counterpart of etcd's --bump-revision).
 //!
-//! It is a transaction like any other, but for its key. A version that does not know that key would count on as before, so the level is
-//! raised first: such a version stops there, and the cluster cannot go back to it.
+//! It is an ordinary transaction on a special key. An older version would not bump its revision, so the feature level is raised first. Such
+//! a version then stops, and the cluster cannot roll back to it.
 
 use openraft::AsyncRuntime;
 
@@ -12,15 +12,12 @@ use crate::member::FeatureLevel;
 use crate::record::{LEAP_KEY, Operation, Revision, Transaction, TransactionId};
 use crate::state::{Command, Reply};
 
-/// A member may announce its own level again between the others' word for it and the raise.
+/// Retries are needed because a member may re-announce its own level between the announcement made on its behalf and the raise.
 const ATTEMPTS: usize = 8;
 
 impl<R: AsyncRuntime> Store<R> {
-    /// No revision is less than `to` from now on, and all that are less are too old to watch from. The caller vouches that all members
-    /// run this version; one that does not stops.
-    ///
-    /// # Errors
-    /// Those of a write; it may be called again.
+    /// Raises the revision to at least `to` and compacts all earlier ones. The caller must ensure that all members run this version; any
+    /// that does not will stop. Fails like a write and may be retried.
     pub async fn leap(&self, to: Revision, id: TransactionId) -> Result<(), StoreError> {
         let (level, mut behind) = (FeatureLevel::LEAP, None);
         for _ in 0..ATTEMPTS {

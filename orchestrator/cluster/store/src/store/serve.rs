@@ -1,4 +1,4 @@
-//! Answers to the messages of other members.
+//! Raft RPC handlers for messages from other members.
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver as _;
@@ -21,7 +21,7 @@ use crate::snapshot::{self, Snapshot};
 use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 
-/// A snapshot on its way in. Which one it is says everything but its bytes.
+/// A snapshot being received, identified by its metadata.
 pub(super) struct IncomingSnapshot {
     from: MemberId,
     vote: v1::Ballot,
@@ -52,9 +52,9 @@ impl From<FormatError> for v1::Reply {
 
 impl<R: AsyncRuntime> Core<R> {
     pub(super) async fn serve(&self, from: MemberId, message: Message) -> v1::Reply {
-        // An older program would not know what it is; tests run this one as if it were that.
+        // Lets tests emulate an older version that cannot decode the message.
         if message.level() > self.config.supports {
-            return failed("this member does not know this version of the message");
+            return failed("this member does not support the message version");
         }
         let answer = match message.kind {
             MessageKind::Append => self.serve_append(from, &message).await,
@@ -68,37 +68,37 @@ impl<R: AsyncRuntime> Core<R> {
         answer.unwrap_or_else(|refusal| refusal)
     }
 
-    /// The last vote of this member that is durable.
+    /// Returns this member's last durable vote.
     pub(super) fn ballot(&self) -> v1::Ballot {
         let vote = self.log.shared.memory().vote;
         let none = v1::Ballot { term: 0, voted_for: self.member().0, committed: false };
         vote.as_ref().map_or(none, ballot)
     }
 
-    /// Refuses who is of another era, and tells who does not know of this one.
+    /// Rejects a sender from another recovery epoch, and reports the current term to a stale one.
     fn of_this_era(&self, from: MemberId, vote: v1::Ballot) -> Result<(), v1::Reply> {
         match self.fence.judge(from, vote.term) {
             SenderEpoch::Fellow => Ok(()),
             SenderEpoch::Left => Err(v1::Reply::HigherVote(self.ballot())),
-            SenderEpoch::Ahead => Err(failed("the cluster has gone on without this member")),
+            SenderEpoch::Ahead => Err(failed("the cluster was recovered without this member")),
         }
     }
 
-    /// What a member helps to decide, it does not do before it has asked whether the cluster has gone on without it.
+    /// Rejects requests that affect a quorum until the startup probe has ruled out a missed recovery.
     fn after_asking(&self) -> Result<(), v1::Reply> {
         match self.fence.is_asking() {
-            true => Err(failed("this member has yet to ask the others how the cluster is")),
+            true => Err(failed("this member has not finished probing its peers after startup")),
             false => Ok(()),
         }
     }
 
-    /// Refuses who is no member, whose view may be that of another era.
+    /// Rejects a non-member, whose state may be from another recovery epoch.
     fn of_a_member(&self, from: MemberId) -> Result<(), v1::Reply> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.membership_config.nodes().any(|(id, _)| *id == from) {
             true => Ok(()),
-            false => Err(failed("who asks is no member")),
+            false => Err(failed("the sender is not a member")),
         }
     }
 
@@ -146,7 +146,7 @@ impl<R: AsyncRuntime> Core<R> {
         let request: v1::VoteRequest = message.decode()?;
         self.of_this_era(from, request.vote)?;
         if request.pre && (self.is_damaged() || self.fence.is_asking()) {
-            // Who only asks is told how far this member is, whether it may vote or not.
+            // Report the log position in a pre-vote reply, even when this member may not vote.
             let last = self.log.shared.memory().last().map(Into::into);
             return Ok(v1::Reply::Vote { vote: self.ballot(), granted: false, last });
         }
@@ -253,7 +253,7 @@ impl<R: AsyncRuntime> Core<R> {
         let length = part.bytes.len() as u64;
         let written = snapshot::append(&*expected.file.0, part.offset, part.bytes.clone()).await;
         if let Err(error) = written {
-            // After a sync that has failed, nobody knows what the file has.
+            // The file's contents are unknown after a failed sync.
             incoming.take_if(|_| !passes(&error));
             return Err(no_room(&error));
         }
@@ -309,7 +309,7 @@ fn no_room(error: &std::io::Error) -> v1::Reply {
     }
 }
 
-/// What a leader answered to a command that was passed on to it.
+/// Converts the leader's reply to a forwarded command.
 pub(super) fn command_reply(reply: v1::Reply) -> Result<Reply, StoreError> {
     match reply {
         v1::Reply::Outcome(outcome) => Ok(Reply::Outcome(outcome.into())),

@@ -1,9 +1,8 @@
-//! When the consensus needs its clock, and when it does not.
+//! Raft tick suppression for single-member clusters.
 //!
-//! Openraft looks at its clock five times per heartbeat, for two things: whether another member must be told that its leader lives,
-//! and whether a leader has been silent for too long. A leader that is all of its cluster has nobody to tell and nobody to wait
-//! for: it is a quorum by itself, always. Its ticks are stopped, and an idle machine of a cluster of one stays idle. They
-//! begin again as soon as the membership that counts names another member, which is before that member can hear of it.
+//! openraft ticks five times per heartbeat, to send heartbeats and detect a silent leader. A sole member that leads needs neither, because
+//! it is always a quorum. Its ticks are stopped, so an idle single-machine cluster stays idle. They resume as soon as the effective
+//! membership includes another member, before that member can learn of it.
 
 use std::sync::Weak;
 
@@ -15,7 +14,7 @@ use super::Core;
 use crate::consensus::TypeConfig;
 use crate::member::MemberId;
 
-/// Runs for as long as the consensus does.
+/// Runs until Raft stops.
 pub(super) async fn tick_when_needed<R: AsyncRuntime>(core: Weak<Core<R>>) {
     let Some(mut metrics) = core.upgrade().map(|core| core.raft.server_metrics()) else { return };
     loop {

@@ -1,41 +1,40 @@
-//! What a mirror is told, in its order: the whole part in pieces, then changes.
+//! List-then-watch input for a worker's watch cache (the counterpart of a reflector): a chunked full list, then changes.
 //!
-//! One [`CacheWriter`] per session with a voter. Invariants: the mirror sees nothing of a whole before all of it has come; nothing
-//! older than what it has is taken, from whichever voter it comes.
+//! There is one [`CacheWriter`] per voter session. Invariants: a list is applied only when complete, and data older than the cache is
+//! rejected from any voter.
 
 use std::sync::atomic::Ordering;
 
 use super::{CacheChange, WatchCache};
 use crate::record::{Record, Revision};
 
-/// One piece of what a voter says to somebody who keeps a mirror.
+/// One message of a voter's stream to a watch cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheUpdate {
-    /// Some of the records of the whole, as of the revision that [`CacheUpdate::Whole`] gives.
+    /// A chunk of the full list, at the revision given by [`CacheUpdate::Whole`].
     Part(Vec<Record>),
-    /// The whole has been said.
+    /// The end of the full list.
     Whole(Revision),
-    /// All changes up to and including a revision; none if only time has passed.
+    /// All changes up to and including a revision. Empty for a bookmark.
     Changes {
-        /// The revision.
         revision: Revision,
         /// In the order in which they happened.
         changes: Vec<CacheChange>,
     },
 }
 
-/// Why a session is to be ended. The mirror stays as it is.
+/// An error that ends the session and leaves the cache unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NewsError {
-    /// Changes before the whole, or a whole after it.
-    #[error("the voter speaks out of turn")]
+    /// Changes arrived before the list, or a second list arrived.
+    #[error("the voter sent watch messages out of order")]
     OutOfTurn,
-    /// What was said is older than what the mirror has.
-    #[error("the voter is behind what this node has seen")]
+    /// The message is older than the cache.
+    #[error("the voter's state is older than this node's cache")]
     Behind,
 }
 
-/// See the module.
+/// Applies one session's messages to a watch cache.
 #[derive(Debug)]
 pub struct CacheWriter {
     mirror: WatchCache,
@@ -44,16 +43,12 @@ pub struct CacheWriter {
 }
 
 impl CacheWriter {
-    /// A session in which nothing has been said.
     #[must_use]
     pub fn new(mirror: WatchCache) -> Self {
         Self { mirror, parts: Vec::new(), whole: false }
     }
 
-    /// Takes one piece over.
-    ///
-    /// # Errors
-    /// [`NewsError`]; nothing was taken.
+    /// Applies one message. On error, nothing is applied.
     pub fn take(&mut self, news: CacheUpdate) -> Result<(), NewsError> {
         let taken = match news {
             CacheUpdate::Part(records) if !self.whole => {
@@ -117,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_is_seen_when_all_of_it_has_come() {
+    fn list_is_visible_only_when_complete() {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut intake = CacheWriter::new(mirror.clone());
         assert_eq!(intake.take(CacheUpdate::Part(vec![record("a", 1)])), Ok(()));
@@ -135,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_is_behind_or_out_of_turn_changes_nothing() {
+    fn stale_or_out_of_order_messages_are_rejected() {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut intake = CacheWriter::new(mirror.clone());
         assert_eq!(intake.take(changes(1, Vec::new())), Err(NewsError::OutOfTurn));

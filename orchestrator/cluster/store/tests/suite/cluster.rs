@@ -1,4 +1,4 @@
-//! A cluster of stores in one process on tokio: disks in memory, a network that can be cut.
+//! In-process test cluster on tokio, with in-memory disks and a partitionable network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use podium_store::{
 
 pub(crate) type TokioStore = Store<TokioRuntime>;
 
-/// Far above what anything takes, for machines that are busy.
+/// A generous timeout, for loaded machines.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Network {
         self.stores.lock().unwrap().remove(&id);
     }
 
-    /// Nothing goes to or from this member.
+    /// Isolates a member from the network.
     pub(crate) fn cut(&self, id: MemberId) {
         self.cut.lock().unwrap().insert(id);
     }
@@ -78,7 +78,7 @@ impl Transport for Link {
     }
 }
 
-/// Leases that a busy machine keeps, maintenance twenty times a second.
+/// Leases long enough for a loaded machine, with maintenance 20 times a second.
 pub(crate) fn timings() -> Timings {
     Timings {
         heartbeat: Duration::from_millis(50),
@@ -94,7 +94,7 @@ pub(crate) fn config(id: MemberId) -> Config {
     Config { timings: timings(), ..Config::new(id) }
 }
 
-/// Short files and frequent snapshots.
+/// Small segments and frequent snapshots.
 pub(crate) fn small_log() -> LogLimits {
     LogLimits {
         segment_bytes: 16 * 1024,
@@ -121,7 +121,7 @@ impl Cluster {
         Self::start_as(count, log, config).await
     }
 
-    /// Members with other settings than usual.
+    /// Starts members with a custom configuration.
     pub(crate) async fn start_as(
         count: u64,
         log: LogLimits,
@@ -143,7 +143,7 @@ impl Cluster {
         self.open_as(config(id)).await
     }
 
-    /// The same with other settings than usual, but those of the log.
+    /// Opens a member with a custom configuration, keeping the cluster's log limits.
     pub(crate) async fn open_as(&mut self, config: Config) -> Result<(), StoreError> {
         let id = config.member;
         let disk: Arc<dyn Disk> = Arc::new(self.disks.entry(id).or_default().clone());
@@ -155,18 +155,18 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a member as a power cut does: what was not synced is gone.
+    /// Simulates a power loss, discarding unsynced data.
     pub(crate) async fn power_off(&mut self, id: MemberId) {
         let disk = self.disks[&id].after_power_cut();
         self.network.detach(id);
         if let Some(store) = self.stores.remove(&id) {
-            // It writes on to a disk that is no more.
+            // Further writes go to the discarded disk.
             store.shutdown().await;
         }
         self.disks.insert(id, disk);
     }
 
-    /// A member that leads and is followed by every other that runs and is connected.
+    /// Waits for a leader that all running, connected members follow.
     pub(crate) async fn leader(&self) -> TokioStore {
         let mut found = None;
         eventually("a leader that all know", || {
@@ -184,7 +184,7 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Somebody who runs, is connected and does not lead.
+    /// Returns a running, connected follower.
     pub(crate) async fn follower(&self) -> TokioStore {
         let leader = self.leader().await.status().member;
         let cut = self.network.cut.lock().unwrap().clone();
@@ -193,7 +193,7 @@ impl Cluster {
     }
 }
 
-/// Waits for a condition; fails after a long while with its name.
+/// Waits for a condition, and fails with its name on timeout.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
@@ -202,8 +202,7 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// Changes the members. What the leader says of them may be a moment old, and is refused then; so is all that is asked of a leader
-/// whom a majority has not answered lately.
+/// Changes the membership with retries, because the leader's view may be briefly stale or it may lack a recent quorum acknowledgement.
 pub(crate) async fn change(leader: &TokioStore, change: MemberChange) {
     let begun = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Members whose disks lose power, fill up, or flip bits.
+//! Store tests with power loss, full disks and bit flips.
 
 use crate::cluster::{
     Cluster, TokioStore, config, eventually, member, put_one, small_log, text, write,
@@ -15,7 +15,7 @@ async fn open_alone(disk: &MemoryDisk, log: LogLimits) -> Result<TokioStore, Sto
     TokioStore::open(Config { log, ..config(MemberId(1)) }, disk, Arc::new(NoTransport)).await
 }
 
-/// The log's files that hold something, oldest first.
+/// Lists the log segments, oldest first.
 async fn log_files(disk: &MemoryDisk) -> Vec<String> {
     let names = disk.list().await.unwrap();
     names.into_iter().filter(|name| name.starts_with("log-")).collect()
@@ -31,7 +31,7 @@ fn flip(disk: &MemoryDisk, name: &str, value: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_alone_keeps_every_acknowledged_write_through_power_cuts() {
+async fn sole_member_keeps_acknowledged_writes_after_power_loss() {
     let mut disk = MemoryDisk::new();
     let mut written = 0;
     for round in 0..12 {
@@ -51,14 +51,14 @@ async fn member_alone_keeps_every_acknowledged_write_through_power_cuts() {
         for expected in from.0 + 1..=written {
             assert_eq!(watch.next().await.unwrap().revision, Revision(expected));
         }
-        // The power goes while the program still runs; what it does later is on no disk.
+        // Cut power while the store is running, so its later writes are discarded.
         disk = disk.after_power_cut();
         store.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_member_alone_is_refused() {
+async fn sole_member_with_corrupt_log_fails_to_open() {
     let disk = MemoryDisk::new();
     let store = open_alone(&disk, LogLimits::default()).await.unwrap();
     store.initialise(vec![member(1)]).await.unwrap();
@@ -74,7 +74,7 @@ async fn damaged_member_alone_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_snapshot_of_a_member_alone_is_refused() {
+async fn sole_member_with_corrupt_snapshot_fails_to_open() {
     let disk = MemoryDisk::new();
     let store = open_alone(&disk, LogLimits::default()).await.unwrap();
     store.initialise(vec![member(1)]).await.unwrap();
@@ -86,8 +86,7 @@ async fn damaged_snapshot_of_a_member_alone_is_refused() {
     assert!(matches!(refused, StoreError::Damaged { .. }), "{refused}");
 }
 
-/// Damages a follower's disk, and sees that it neither votes nor serves what is wrong until it has
-/// been filled again, and that it then is a voter like any other.
+/// Corrupts a follower's disk. Checks that it neither votes nor serves bad data until it is repaired, and votes normally afterwards.
 async fn damaged_follower_is_repaired(log: LogLimits, damage: impl AsyncFn(&MemoryDisk)) {
     let mut cluster = Cluster::start(3, log).await;
     let leader = cluster.leader().await;
@@ -122,7 +121,7 @@ async fn damaged_follower_is_repaired(log: LogLimits, damage: impl AsyncFn(&Memo
     assert_eq!(view.range("/k/").count(), 60);
     assert_eq!(text(&view.get("/k/17").unwrap().value), "value-17");
 
-    // It votes again: with the other one gone, the two elect a leader.
+    // The repaired member votes again: with another member down, the remaining two elect a leader.
     let gone = cluster.leader().await.status().member;
     if gone != hurt {
         cluster.network.cut(gone);
@@ -136,7 +135,7 @@ async fn damaged_follower_is_repaired(log: LogLimits, damage: impl AsyncFn(&Memo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flipped_record_of_the_log_is_repaired_from_the_leader() {
+async fn corrupt_log_record_is_repaired_from_leader() {
     damaged_follower_is_repaired(LogLimits::default(), async |disk| {
         flip(disk, &log_files(disk).await[0], b"value-17");
     })
@@ -144,13 +143,13 @@ async fn flipped_record_of_the_log_is_repaired_from_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flipped_snapshot_is_repaired_from_the_leader() {
+async fn corrupt_snapshot_is_repaired_from_leader() {
     let log = LogLimits { snapshot_records: 20, keep_records: 5, ..LogLimits::default() };
     damaged_follower_is_repaired(log, async |disk| flip(disk, "snapshot", b"value-17")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_forgot_even_its_cluster_is_filled_by_the_leader() {
+async fn member_that_lost_its_membership_is_repaired_from_leader() {
     let log = LogLimits { snapshot_records: 20, keep_records: 5, ..LogLimits::default() };
     damaged_follower_is_repaired(log, async |disk| {
         let mut bytes = disk.contents("snapshot").unwrap();
@@ -162,7 +161,7 @@ async fn member_that_forgot_even_its_cluster_is_filled_by_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_file_of_the_log_is_repaired_from_the_leader() {
+async fn lost_log_segment_is_repaired_from_leader() {
     let log = LogLimits { segment_bytes: 1024, ..LogLimits::default() };
     damaged_follower_is_repaired(log, async |disk| {
         let files = log_files(disk).await;
@@ -174,7 +173,7 @@ async fn lost_file_of_the_log_is_repaired_from_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disk_refuses_writes_says_so_and_recovers() {
+async fn full_disk_is_reported_rejects_writes_and_recovers() {
     let disk = MemoryDisk::new();
     let store =
         open_alone(&disk, LogLimits { segment_bytes: 4096, ..LogLimits::default() }).await.unwrap();
@@ -208,7 +207,7 @@ async fn full_disk_refuses_writes_says_so_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_whose_disk_breaks_says_that_it_has_stopped_and_one_that_is_shut_down_does_not() {
+async fn failure_is_reported_for_broken_disk_but_not_for_shutdown() {
     for breaks in [true, false] {
         let disk = MemoryDisk::new();
         let store = open_alone(&disk, LogLimits::default()).await.unwrap();
@@ -230,7 +229,7 @@ async fn member_whose_disk_breaks_says_that_it_has_stopped_and_one_that_is_shut_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_waits_for_room_and_the_member_goes_on() {
+async fn snapshot_waits_for_disk_space_while_member_keeps_serving() {
     let disk = MemoryDisk::new();
     let log = LogLimits { segment_bytes: 64 * 1024, snapshot_records: 20, ..LogLimits::default() };
     let store = open_alone(&disk, log).await.unwrap();
@@ -251,7 +250,7 @@ async fn snapshot_waits_for_room_and_the_member_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disk_of_another_member_is_refused() {
+async fn disk_of_another_member_is_rejected() {
     let disk = MemoryDisk::new();
     let store = open_alone(&disk, LogLimits::default()).await.unwrap();
     store.initialise(vec![member(1)]).await.unwrap();

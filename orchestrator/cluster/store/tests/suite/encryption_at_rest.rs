@@ -1,4 +1,4 @@
-//! What a member leaves on its disk: nothing in the clear, nothing that a former key opens, and not much.
+//! Tests of data at rest: no plaintext, nothing readable with a retired key, and bounded disk writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::cluster::{
 
 const SECRET: &str = "what-a-thief-must-not-read";
 
-/// With a key from its start, or once it is told.
+/// Enables encryption from the start, or from the first rotation.
 fn with_keys(id: MemberId, begins: bool) -> Config {
     let begins_seconds = begins.then_some(1000);
     let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds });
@@ -41,7 +41,7 @@ async fn rotated(store: &TokioStore, number: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn store_stays_readable_for_the_version_before_until_it_has_a_key_and_shows_nothing_then() {
+async fn store_is_backward_compatible_until_encrypted_then_opaque() {
     let (disk, id) = (MemoryDisk::new(), MemberId(1));
     for (number, config) in [config(id), with_keys(id, false), config(id)].into_iter().enumerate() {
         let store = open(&disk, config).await.unwrap();
@@ -64,7 +64,7 @@ async fn store_stays_readable_for_the_version_before_until_it_has_a_key_and_show
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_of_before_a_rotation_are_not_opened_by_the_keys_after_it() {
+async fn old_files_are_unreadable_after_key_rotation() {
     let (disk, config) = (MemoryDisk::new(), with_keys(MemberId(1), true));
     let store = open(&disk, config.clone()).await.unwrap();
     write(&store, "/deleted", SECRET).await;
@@ -74,11 +74,11 @@ async fn files_of_before_a_rotation_are_not_opened_by_the_keys_after_it() {
     assert!(open(&freed.after_power_cut(), config.clone()).await.is_ok());
     freed.set_contents("keys", disk.contents("keys").unwrap());
     let refused = open(&freed, config).await.unwrap_err();
-    assert!(refused.to_string().contains("its key is not here"), "{refused}");
+    assert!(refused.to_string().contains("its key is missing"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_cut_at_any_point_of_a_rotation_loses_nothing_and_the_rotation_ends() {
+async fn key_rotation_completes_without_loss_after_power_loss() {
     for from_clear in [true, false] {
         let config = Config { log: small_log(), ..with_keys(MemberId(1), !from_clear) };
         let (disk, number) = (MemoryDisk::new(), if from_clear { 1 } else { 2 });
@@ -104,7 +104,7 @@ async fn power_cut_at_any_point_of_a_rotation_loses_nothing_and_the_rotation_end
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_with_keys_of_their_own_or_none_rotate_under_writes_and_fill_each_other() {
+async fn members_with_mixed_keys_rotate_and_catch_up_under_writes() {
     let config = |id: MemberId| with_keys(id, id.0 != 3);
     let mut cluster = Cluster::start_as(3, small_log(), config).await;
     for away in (1..=3).map(MemberId) {
@@ -126,10 +126,10 @@ async fn members_with_keys_of_their_own_or_none_rotate_under_writes_and_fill_eac
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_state_is_written_in_proportion_to_what_changes() {
+async fn snapshot_writes_are_proportional_to_changes() {
     let store = open(&MemoryDisk::new(), config(MemberId(1))).await.unwrap();
     let (value, mut snapshots) = ("x".repeat(256 * 1024), std::collections::BTreeSet::new());
-    // 32 MiB, and then twice as much is changed: every 2 MiB that would be 32 snapshots.
+    // Write 32 MiB, then change twice that. A snapshot every 2 MiB would make 32.
     for number in 0..384 {
         write(&store, &format!("/{}", number % 128), &value).await;
         tokio::time::sleep(config(MemberId(1)).timings.maintenance * 2).await;
@@ -152,7 +152,7 @@ async fn idle_members_sync_nothing() {
     let leader = cluster.leader().await;
     let revision = write(&leader, "/a", "1").await;
     eventually("its history to be given up", || leader.status().oldest == revision).await;
-    // The others have written that down by then.
+    // Give the other members time to persist the entry.
     tokio::time::sleep(compaction).await;
     let syncs = || cluster.disks.values().map(MemoryDisk::syncs).sum::<usize>();
     let before = syncs();

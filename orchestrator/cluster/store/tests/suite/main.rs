@@ -1,4 +1,4 @@
-//! The store from outside: against a model, as a cluster, on disks that fail, without most of its members, and as several versions.
+//! Store integration tests: model checks, clusters, disk faults, quorum recovery and mixed versions.
 
 mod cluster;
 mod disks;

@@ -1,4 +1,4 @@
-//! Three members on tokio: elections, replication, reads, retries, snapshots to who is behind.
+//! Three-member cluster tests: elections, replication, reads, retries and snapshot catch-up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ async fn write_is_seen_by_a_read_on_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_refuses_to_decide_and_names_the_leader() {
+async fn follower_rejects_transaction_and_names_leader() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let follower = cluster.follower().await;
     let refused = follower.transact(put_one("/a", "1")).await.unwrap_err();
@@ -42,7 +42,7 @@ async fn follower_refuses_to_decide_and_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retried_transaction_happens_once_wherever_it_is_sent() {
+async fn retried_transaction_applies_once_via_any_member() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let transaction = put_one("/a", "1");
     let mut outcomes = Vec::new();
@@ -76,7 +76,7 @@ async fn acknowledged_writes_outlive_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_off_leader_answers_no_read_and_commits_nothing() {
+async fn partitioned_leader_serves_no_reads_or_writes() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let old = cluster.leader().await;
     write(&old, "/a", "1").await;
@@ -93,7 +93,7 @@ async fn cut_off_leader_answers_no_read_and_commits_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_was_away_is_filled_by_a_snapshot() {
+async fn lagging_member_catches_up_from_snapshot() {
     let mut cluster = Cluster::start(3, small_log()).await;
     let away = cluster.follower().await.status().member;
     cluster.power_off(away).await;
@@ -153,13 +153,13 @@ async fn voters_can_be_exchanged_one_by_one() {
     cluster.stores.remove(&leaving);
     let joined = cluster.stores[&MemberId(4)].clone();
     assert_eq!(joined.read().await.unwrap().len(), 100);
-    // Its status is told by another task than its reads.
+    // The status is updated by a different task than the one that serves reads.
     eventually("the new voters", || joined.status().membership.voters == [voters.clone()]).await;
     assert_eq!(joined.status().membership.members[&MemberId(4)], member(4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_knows_who_follows_and_changes_nothing_on_an_old_roll() {
+async fn leader_tracks_followers_and_rejects_stale_member_change() {
     let mut cluster = Cluster::start(3, LogLimits::default()).await;
     let leader = cluster.leader().await;
     let follows = |ids: &[u64]| {
@@ -182,18 +182,18 @@ async fn leader_knows_who_follows_and_changes_nothing_on_an_old_roll() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_was_alone_and_idle_grows_to_three_and_is_replaced_when_it_dies() {
+async fn idle_sole_member_grows_to_three_and_fails_over() {
     let mut cluster = Cluster::start(1, LogLimits::default()).await;
     let first = cluster.leader().await;
     write(&first, "/a", "1").await;
-    // Longer than an election: its clock has stopped by then.
+    // Wait longer than an election timeout, so that Raft ticks have stopped.
     tokio::time::sleep(crate::cluster::timings().election_max * 2).await;
     for id in [2, 3] {
         cluster.open(MemberId(id)).await.unwrap();
         change(&first, MemberChange::Learn(member(id))).await;
     }
     change(&first, MemberChange::Elect((1..=3).map(MemberId).collect())).await;
-    // Without heartbeats another would lead by now.
+    // Without heartbeats, another member would be the leader by now.
     cluster.leader().await;
     tokio::time::sleep(crate::cluster::timings().election_max * 2).await;
     assert_eq!(cluster.leader().await.status().member, MemberId(1));
@@ -215,7 +215,7 @@ async fn feature_level_waits_for_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revisions_leap_on_all_members_and_none_before_can_be_watched_from() {
+async fn revision_bump_applies_everywhere_and_compacts_history() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let leader = cluster.leader().await;
     write(&leader, "/a", "1").await;
@@ -231,14 +231,14 @@ async fn revisions_leap_on_all_members_and_none_before_can_be_watched_from() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limit_of_bytes_counts_once_every_member_knows_it_and_all_decide_alike() {
+async fn byte_limit_is_enforced_once_all_members_support_it() {
     let mut cluster = Cluster::start(2, small_log()).await;
     let limited = |key: &str, value: &str, limit| {
         transaction(vec![Guard::Absent(key.into()), Guard::Bytes(limit)], vec![put(key, value)])
     };
     let leader = cluster.leader().await;
     eventually("the level", || leader.status().feature_level >= FeatureLevel::BYTE_LIMIT).await;
-    // By way of another member, so that it travels and is written in its own form.
+    // Submit through a follower, to exercise the limit's wire and log encodings.
     let follower = cluster.follower().await;
     committed(follower.submit(limited("/a", "12345678", 10)).await.unwrap());
     let refused = follower.submit(limited("/b", "1", 12)).await.unwrap();
@@ -257,7 +257,7 @@ async fn limit_of_bytes_counts_once_every_member_knows_it_and_all_decide_alike()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limit_of_bytes_is_left_out_while_a_member_does_not_know_it() {
+async fn byte_limit_is_dropped_while_a_member_lacks_support() {
     let first = FeatureLevel::FIRST;
     let older = Config { supports: first, offers: first, ..config(MemberId(1)) };
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
@@ -269,7 +269,7 @@ async fn limit_of_bytes_is_left_out_while_a_member_does_not_know_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_can_be_handed_over() {
+async fn leadership_can_be_transferred() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let before = write(&leader, "/a", "1").await;
@@ -280,14 +280,14 @@ async fn leadership_can_be_handed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn second_initialise_is_refused() {
+async fn second_initialise_is_rejected() {
     let cluster = Cluster::start(1, LogLimits::default()).await;
     let again = cluster.leader().await.initialise(vec![member(1)]).await.unwrap_err();
     assert!(matches!(again, StoreError::Membership { .. }), "{again}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_comes_back_knows_its_cluster_at_once() {
+async fn restarted_member_reports_membership_immediately() {
     let mut cluster = Cluster::start(1, LogLimits::default()).await;
     write(&cluster.leader().await, "/a", "1").await;
     cluster.power_off(MemberId(1)).await;
@@ -297,10 +297,10 @@ async fn member_that_comes_back_knows_its_cluster_at_once() {
     assert_eq!(store.read().await.unwrap().revision(), Revision(1));
 }
 
-/// Entries reach the followers while the leader still syncs them. A leader that came back in its
-/// own term without them would give their places in the log to others.
+/// Entries are replicated before the leader syncs them. A leader that resumed its term without them would reuse their indices for different
+/// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_that_comes_back_leads_only_in_a_new_term() {
+async fn restarted_leader_leads_only_in_a_new_term() {
     let mut cluster = Cluster::start(3, LogLimits::default()).await;
     let leader = cluster.leader().await.status();
     cluster.power_off(leader.member).await;
@@ -311,7 +311,7 @@ async fn leader_that_comes_back_leads_only_in_a_new_term() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_learns_from_the_others_whether_anybody_leads() {
+async fn member_probes_peers_for_a_confirmed_leader() {
     let mut cluster = Cluster::start(5, small_log()).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let leads = leader.status().member;
@@ -322,7 +322,7 @@ async fn member_learns_from_the_others_whether_anybody_leads() {
     for lost in others.into_iter().filter(|id| *id != leads && *id != own) {
         cluster.power_off(lost).await;
     }
-    // Whoever has led goes on calling itself the leader, and is not believed.
+    // The old leader still claims leadership, but cannot confirm it.
     let nobody = BTreeMap::from([(leads, false)]);
     let begun = Instant::now();
     while follower.led().await != nobody {

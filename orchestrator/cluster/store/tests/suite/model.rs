@@ -1,5 +1,4 @@
-//! The store against a model that is too simple to be wrong: random transactions, retries, guards,
-//! watches, past views, compaction.
+//! Property tests of the store against a simple reference model: transactions, retries, guards, watches, past views and compaction.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ const KEYS: u8 = 6;
 enum Check {
     Absent,
     Exists,
-    /// At what it holds, or at a revision it does not.
+    /// Guards on the key's current revision, or on a wrong one.
     Current(bool),
 }
 
@@ -26,16 +25,16 @@ enum Step {
     Transact {
         checks: Vec<(u8, Check)>,
         changes: BTreeMap<u8, Option<u8>>,
-        /// Of the bytes behind it.
+        /// Byte limit on the resulting state.
         limit: Option<u64>,
     },
-    /// Sends a transaction of the past once more.
+    /// Resends an earlier transaction.
     Retry(usize),
     Watch {
         prefix: u8,
         back: u64,
     },
-    /// Takes what has come in on one watch.
+    /// Drains one watch's pending events.
     Drain(usize),
     View {
         back: u64,
@@ -71,7 +70,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// Keys of three prefixes, one of which is within another.
+/// Generates keys under three prefixes, one nested in another.
 fn key(number: u8) -> String {
     format!("{}{number}", ["/a/", "/b/", "/a/b/"][number as usize % 3])
 }
@@ -82,12 +81,12 @@ fn prefix(number: u8) -> &'static str {
 
 type Model = BTreeMap<String, (u8, u64, u64, u64)>;
 
-/// Of all keys and values; a value is one.
+/// Total size of keys and values. Each value is one byte.
 fn bytes(model: &Model) -> u64 {
     model.keys().map(|name| name.len() as u64 + 1).sum()
 }
 
-/// The state behind these changes, and the keys that are touched.
+/// Returns the state after these changes, and the affected keys.
 fn changed(
     model: &Model,
     changes: &BTreeMap<u8, Option<u8>>,
@@ -209,7 +208,7 @@ impl Test {
         }
     }
 
-    /// A watch has given everything up to some revision; what comes must be all the rest.
+    /// Checks that a watch delivers exactly the events since its last drained revision.
     fn drain(&mut self, index: usize) {
         if self.watches.is_empty() {
             return;
@@ -321,19 +320,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn store_does_what_the_model_does(steps in steps()) {
+    fn store_matches_model(steps in steps()) {
         run(&steps, HistoryLimits::default());
     }
 
     #[test]
-    fn short_history_says_so_and_never_lies(steps in steps(), events in 0..12_usize) {
+    fn short_history_returns_too_old_instead_of_wrong_data(steps in steps(), events in 0..12_usize) {
         run(&steps, HistoryLimits { events, bytes: usize::MAX });
     }
 }
 
-/// More events than there are between two copies of the records.
+/// Spans more events than one checkpoint interval.
 #[test]
-fn view_far_back_is_the_state_that_was() {
+fn old_view_matches_past_state_across_checkpoints() {
     let store = EphemeralStore::default();
     let send = |number: u64| {
         let operations =
@@ -355,7 +354,7 @@ fn view_far_back_is_the_state_that_was() {
 }
 
 #[test]
-fn slow_watcher_is_told_and_an_idle_one_is_not() {
+fn slow_watcher_expires_but_idle_watcher_does_not() {
     let store = EphemeralStore::new(HistoryLimits { events: 10, bytes: usize::MAX });
     let mut slow = store.watch("/a/", Revision::ZERO).unwrap();
     let mut idle = store.watch("/b/", Revision::ZERO).unwrap();
@@ -380,7 +379,7 @@ fn slow_watcher_is_told_and_an_idle_one_is_not() {
 }
 
 #[test]
-fn malformed_transactions_are_refused_before_they_reach_the_log() {
+fn malformed_transactions_are_rejected_before_logging() {
     let store = EphemeralStore::default();
     let send = |operations| {
         let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };

@@ -1,4 +1,4 @@
-//! Most of the voters are lost, and one goes on without them.
+//! Quorum recovery tests: one voter continues after the majority is lost.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use crate::cluster::{
     Cluster, TokioStore, change, config, eventually, member, put_one, small_log, text, write,
 };
 
-/// Three members, and which of them follow.
+/// Starts three members and returns the cluster, one member ID and the other two.
 async fn three(log: LogLimits) -> (Cluster, MemberId, [MemberId; 2]) {
     let cluster = Cluster::start(3, log).await;
     let leader = cluster.leader().await;
@@ -29,7 +29,7 @@ async fn three(log: LogLimits) -> (Cluster, MemberId, [MemberId; 2]) {
     (cluster, survivor, others.try_into().unwrap())
 }
 
-/// The member goes on without the others.
+/// Runs quorum recovery on the survivor.
 async fn recover(cluster: &mut Cluster, survivor: MemberId) -> TokioStore {
     cluster.stores[&survivor].found_anew().await.unwrap();
     cluster.power_off(survivor).await;
@@ -47,7 +47,7 @@ async fn takes_nothing(store: &TokioStore) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn survivor_goes_on_and_the_others_never_do() {
+async fn survivor_recovers_and_old_voters_are_fenced() {
     let (mut cluster, survivor, others) = three(small_log()).await;
     for other in others {
         cluster.power_off(other).await;
@@ -57,7 +57,7 @@ async fn survivor_goes_on_and_the_others_never_do() {
     assert_eq!(store.read().await.unwrap().range("/k/").count(), 50);
     write(&store, "/k/00", "new").await;
 
-    // They meet each other before they meet the survivor.
+    // The old voters reach each other before they reach the survivor.
     cluster.network.cut(survivor);
     for other in others {
         cluster.open(other).await.unwrap();
@@ -73,7 +73,7 @@ async fn survivor_goes_on_and_the_others_never_do() {
         .await;
         takes_nothing(store).await;
     }
-    // Who has heard of it once knows it for ever.
+    // The superseded state is persistent.
     for other in others {
         let disk = cluster.disks[&other].clone();
         let noted = || disk.after_power_cut().contents("superseded").is_some();
@@ -92,10 +92,10 @@ async fn survivor_goes_on_and_the_others_never_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_that_went_on_by_themselves_stop_when_they_hear_of_it() {
+async fn surviving_majority_stops_on_learning_of_recovery() {
     let (mut cluster, survivor, others) = three(LogLimits::default()).await;
     cluster.network.cut(survivor);
-    // Nobody should have done that.
+    // An operator error: the majority is still running.
     let store = recover(&mut cluster, survivor).await;
     write(&cluster.leader().await, "/k/00", "of the others").await;
     write(&store, "/k/00", "of the survivor").await;
@@ -109,7 +109,7 @@ async fn others_that_went_on_by_themselves_stop_when_they_hear_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_come_back_with_blank_disks_and_vote_again() {
+async fn wiped_machines_rejoin_and_vote_after_recovery() {
     let (mut cluster, survivor, others) = three(small_log()).await;
     for other in others {
         cluster.power_off(other).await;
@@ -121,7 +121,7 @@ async fn machines_come_back_with_blank_disks_and_vote_again() {
     }
     let voters = [survivor, MemberId(11), MemberId(12)];
     change(&store, MemberChange::Elect(voters.into())).await;
-    // What is left of the old store has no say in it.
+    // Members with the old data cannot affect the new cluster.
     for other in others {
         cluster.open(other).await.unwrap();
         let store = cluster.stores[&other].clone();
@@ -136,7 +136,7 @@ async fn machines_come_back_with_blank_disks_and_vote_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revisions_that_the_lost_may_have_given_out_never_mean_something_else() {
+async fn recovery_never_reuses_revisions_of_lost_voters() {
     let (mut cluster, survivor, others) = three(LogLimits::default()).await;
     for other in others {
         cluster.power_off(other).await;
@@ -151,9 +151,9 @@ async fn revisions_that_the_lost_may_have_given_out_never_mean_something_else() 
     assert_eq!(watch.next().await.map(|event| event.revision), Ok::<_, WatchError>(next));
 }
 
-/// Nobody whom it knows is left to be asked.
+/// None of the peers that the voter knows is left to probe.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_whose_fellows_were_all_replaced_while_it_was_off_follows_the_others() {
+async fn restarted_voter_rejoins_after_all_its_peers_were_replaced() {
     let (mut cluster, away, others) = three(small_log()).await;
     cluster.power_off(away).await;
     let old = cluster.leader().await;
@@ -178,7 +178,7 @@ async fn voter_whose_fellows_were_all_replaced_while_it_was_off_follows_the_othe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_without_a_vote_founds_nothing() {
+async fn non_voter_cannot_recover_quorum() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let blank = TokioStore::open(config(MemberId(1)), disk, Arc::new(NoTransport)).await.unwrap();
     let refused = blank.found_anew().await.unwrap_err();
@@ -187,7 +187,7 @@ async fn member_without_a_vote_founds_nothing() {
     write(&blank, "/a", "1").await;
 }
 
-/// A disk that remembers what a power cut would have left before, in the middle of, and after everything that was done to it.
+/// A disk that records the power-loss state before, during and after every operation.
 #[derive(Debug, Clone)]
 struct RecordingDisk {
     disk: MemoryDisk,
@@ -203,7 +203,7 @@ impl RecordingDisk {
         self.cuts.lock().unwrap().push(self.disk.after_power_cut());
     }
 
-    /// As [`RecordingDisk::look`], and the first half of what is being written is there too.
+    /// Like [`RecordingDisk::look`], but includes the first half of the pending write.
     fn look_torn(&self, name: &str, offset: u64, bytes: &Bytes) {
         let cut = self.disk.after_power_cut();
         let (offset, half) = (offset as usize, bytes.slice(..bytes.len() / 2));
@@ -297,7 +297,7 @@ impl DiskFile for RecordingFile {
     }
 }
 
-/// Whether what is on a disk goes on alone. Either way, everything that was written is there.
+/// Whether the disk opens as a recovered sole member. Asserts that all written data is present either way.
 async fn goes_on_alone(disk: &MemoryDisk, me: MemberId) -> bool {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let config = Config { log: small_log(), ..config(me) };
@@ -316,9 +316,9 @@ async fn goes_on_alone(disk: &MemoryDisk, me: MemberId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn power_cut_while_the_store_is_founded_anew_leaves_the_old_one_or_the_new() {
+async fn recovery_is_atomic_under_power_loss() {
     let (mut cluster, survivor, _) = three(small_log()).await;
-    // What it has applied may not be on its disk yet.
+    // Applied entries may not be on disk yet.
     cluster.stores[&survivor].shutdown().await;
     cluster.power_off(survivor).await;
     let witness = RecordingDisk::new(cluster.disks[&survivor].clone());

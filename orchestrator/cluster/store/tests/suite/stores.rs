@@ -1,7 +1,7 @@
-//! Whole stores as versions that landed have left them on their disks. Every later program opens each of them, and goes on.
+//! On-disk compatibility tests: every later version must open and keep using the stores written by released versions.
 //!
-//! `tests/golden/stores` has a directory for each feature level. That of the offered level is written if it is missing and `PODIUM_WRITE_GOLDEN` is set;
-//! one that is there never changes.
+//! `tests/golden/stores` has one directory per feature level. Setting `PODIUM_WRITE_GOLDEN` writes the offered level's directory if it is
+//! missing. Existing ones never change.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,9 +18,9 @@ use crate::cluster::{
     write,
 };
 
-/// Files are kept without the zeros at their end, which the store reserves. They get as many as this back.
+/// Fixtures omit the preallocated trailing zeros. This many are restored on load.
 const RESERVED_BYTES: usize = 4096;
-/// Has a checksum as its last bytes, and nothing behind.
+/// This file ends with its checksum and has no padding.
 const SNAPSHOT: &str = "snapshot";
 
 fn folder() -> PathBuf {
@@ -33,7 +33,7 @@ async fn open(disk: &MemoryDisk) -> TokioStore {
     TokioStore::open(config, disk, Arc::new(NoTransport)).await.unwrap()
 }
 
-/// What every store here holds.
+/// The contents of every fixture store.
 fn content() -> BTreeMap<String, String> {
     let written = (0..30).map(|number| (format!("/k/{}", number % 10), format!("value-{number}")));
     let mut content: BTreeMap<_, _> = written.collect();
@@ -42,7 +42,7 @@ fn content() -> BTreeMap<String, String> {
     content
 }
 
-/// Has a snapshot, a log behind it, and all kinds of records in both.
+/// Builds a store with a snapshot and a later log, both with all record kinds.
 async fn make(disk: &MemoryDisk) {
     let store = open(disk).await;
     store.initialise(vec![member(1)]).await.unwrap();
@@ -88,14 +88,14 @@ fn load(from: &Path) -> MemoryDisk {
     disk
 }
 
-/// A write that no store remembers from when it was made: each program counts its ids from one.
+/// Builds a write whose ID is in no fixture, since each test process counts IDs from one.
 fn another(key: &str, value: &str) -> Transaction {
     let write = put_one(key, value);
     Transaction { id: TransactionId(u128::MAX - write.id.0), ..write }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn store_of_every_version_that_landed_opens_and_goes_on() {
+async fn stores_of_all_released_versions_open_and_accept_writes() {
     let own = folder().join(match FeatureLevel::OFFERED {
         // Named after the release that wrote it.
         FeatureLevel::BYTE_LIMIT => "0.1.0".to_owned(),
@@ -110,7 +110,7 @@ async fn store_of_every_version_that_landed_opens_and_goes_on() {
     for version in std::fs::read_dir(folder()).unwrap() {
         let (version, mut expected) = (version.unwrap().path(), content());
         let disk = load(&version);
-        // The second time it is opened with what this program has written.
+        // The second round opens data written by this version.
         for round in ["one", "two"] {
             let store = open(&disk).await;
             let view = store.read().await.unwrap();

@@ -1,7 +1,7 @@
-//! Versions side by side: members that become another version one after the other, forward and back, with writes in between.
+//! Rolling upgrade and rollback tests with mixed versions and interleaved writes.
 //!
-//! To the store, a version is what it reads and what it offers ([`FeatureLevel`]). What changes between these is real: level 2 brought
-//! another form of records and messages.
+//! A version is modelled by the [`FeatureLevel`] that it reads and the one that it offers. The difference is real: level 2 added record and
+//! message encodings.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use crate::cluster::{
 
 const FIRST: FeatureLevel = FeatureLevel::FIRST;
 const SECOND: FeatureLevel = FeatureLevel::BYTE_LIMIT;
-/// What four versions in a row read, and offer: what the version two before them read. So the second, which learned level 2, is not
-/// the one that makes a cluster use it.
+/// The supported and offered levels of four consecutive versions. Each offers the level supported two versions earlier, so the version that
+/// adds level 2 does not enable it.
 const VERSIONS: [(FeatureLevel, FeatureLevel); 4] =
     [(FIRST, FIRST), (SECOND, FIRST), (SECOND, FIRST), (SECOND, SECOND)];
 
@@ -25,7 +25,7 @@ fn program(member: MemberId, version: usize) -> Config {
     Config { supports, offers, ..config(member) }
 }
 
-/// Three members, and what they must hold.
+/// Three members and their expected contents.
 struct Scenario {
     cluster: Cluster,
     written: BTreeMap<String, String>,
@@ -38,13 +38,13 @@ impl Scenario {
         Self { cluster, written: BTreeMap::new(), count: 0 }
     }
 
-    /// Writes by way of every member that runs, so that it also travels.
+    /// Writes through every running member, to exercise forwarding.
     async fn write(&mut self) {
         for store in self.cluster.stores.values() {
             for _ in 0..4 {
                 self.count += 1;
                 let (key, value) = (format!("/k/{:02}", self.count % 20), self.count.to_string());
-                // The limit is what has a form of its own from level 2 on.
+                // The byte limit needs the level 2 encoding.
                 let put = transaction(vec![Guard::Bytes(1 << 20)], vec![put(&key, &value)]);
                 committed(store.submit(put).await.unwrap());
                 self.written.insert(key, value);
@@ -60,7 +60,7 @@ impl Scenario {
         }
     }
 
-    /// Who leads comes first, or last.
+    /// Orders the members with the leader first or last.
     async fn order(&self, leader_first: bool) -> Vec<MemberId> {
         let leader = self.cluster.leader().await.status().member;
         let mut order: Vec<_> = self.cluster.stores.keys().copied().collect();
@@ -68,7 +68,7 @@ impl Scenario {
         order
     }
 
-    /// As a machine is upgraded: the others go on meanwhile.
+    /// Restarts one member as another version while the others keep serving.
     async fn restart_as(&mut self, member: MemberId, version: usize) {
         let leader = self.cluster.leader().await;
         if leader.status().member == member {
@@ -87,7 +87,7 @@ impl Scenario {
     }
 }
 
-/// All become each of these versions in turn: forward, back by two, and forward again.
+/// Rolls all members forward, back by two versions, and forward again.
 async fn versions_take_turns(leader_first: bool) {
     let mut story = Scenario::begin().await;
     story.write().await;
@@ -103,17 +103,17 @@ async fn versions_take_turns(leader_first: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_follow_each_other_and_go_back_with_the_leader_first() {
+async fn rolling_upgrade_and_rollback_with_leader_first() {
     versions_take_turns(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_follow_each_other_and_go_back_with_the_leader_last() {
+async fn rolling_upgrade_and_rollback_with_leader_last() {
     versions_take_turns(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn version_before_those_that_may_come_back_refuses_the_store_and_leaves_it_whole() {
+async fn too_old_version_rejects_store_and_leaves_it_intact() {
     let mut cluster = Cluster::start_as(1, small_log(), |id| program(id, 3)).await;
     let (member, store) = (MemberId(1), cluster.leader().await);
     write(&store, "/a", "1").await;

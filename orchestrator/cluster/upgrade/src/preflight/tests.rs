@@ -22,7 +22,7 @@ fn signed(seed: u8, sha256: [u8; 32]) -> OsImage {
     OsImage { signature: Some(STANDARD.encode(signature)), ..image() }
 }
 
-/// 0.1.0, with a disk.
+/// A machine with a disk that runs 0.1.0.
 fn machine() -> PreflightInputs {
     PreflightInputs {
         name: "n1".to_owned(),
@@ -39,7 +39,7 @@ fn machine() -> PreflightInputs {
     }
 }
 
-/// Of 0.2.0, for this processor.
+/// A manifest for 0.2.0 on the host architecture.
 fn manifest() -> Manifest {
     Manifest {
         version: "0.2.0".parse().expect("a version"),
@@ -62,7 +62,7 @@ struct Upgrade {
     machine: PreflightInputs,
 }
 
-/// The checks that refuse it, and what they have found.
+/// Returns the failed checks and their findings.
 fn refusals(upgrade: &Upgrade) -> Vec<(String, String)> {
     let Upgrade { image, version, manifest, bytes, machine } = upgrade;
     let mut all = of_order(image, Some(version), machine);
@@ -76,23 +76,25 @@ fn good() -> Upgrade {
 }
 
 #[test]
-fn good_upgrade_passes_and_so_does_a_signed_one() {
+fn valid_unsigned_and_signed_upgrades_pass() {
     assert_eq!(refusals(&good()), []);
     let keys = vec![public(1), public(2)];
     let machine = PreflightInputs { keys, ..machine() };
     assert_eq!(refusals(&Upgrade { image: signed(2, SHA256), machine, ..good() }), []);
 }
 
-/// The bad upgrades of an order and of an image's head. Those that only the whole image shows are in `receive/tests.rs`.
+/// Covers failures in the request and the image header. Those that need the whole image are in `receive/tests.rs`.
 #[test]
-fn bad_upgrades_are_refused_each_by_its_check() {
+fn each_invalid_upgrade_fails_its_check() {
     type Corruption = fn(&mut Upgrade);
     let cases: [(&str, &str, Corruption); 17] = [
         ("firmware", "it was not started by UEFI", |it| {
             it.machine.slots.trouble = Some("it was not started by UEFI".to_owned());
         }),
         ("firmware", "not known yet", |it| it.machine.slots.partition = None),
-        ("digest", "\"0.2.0\" is no digest", |it| it.image.digest = "0.2.0".to_owned()),
+        ("digest", "\"0.2.0\" is not a valid image digest", |it| {
+            it.image.digest = "0.2.0".to_owned()
+        }),
         ("signature", "not signed", |it| it.machine.keys = vec![public(1)]),
         ("signature", "none of the cluster's 1 keys", |it| {
             (it.machine.keys, it.image) = (vec![public(1)], signed(2, SHA256));
@@ -110,16 +112,16 @@ fn bad_upgrades_are_refused_each_by_its_check() {
         ("version", "is already running", |it| {
             it.machine.running = it.manifest.id();
         }),
-        ("architecture", "it is for vax", |it| it.manifest.architecture = "vax".to_owned()),
+        ("architecture", "the image is for vax", |it| it.manifest.architecture = "vax".to_owned()),
         ("config", "level 1, and this one is of level 2", |it| it.machine.config = 2),
         ("store", "level 1, which is written at level 2", |it| it.manifest.store = 1),
-        ("drivers", "it does not have virtio_blk (for vda)", |it| {
+        ("drivers", "the image does not have virtio_blk (for vda)", |it| {
             it.manifest.drivers.remove("virtio-blk");
         }),
-        ("room", "61.0 MiB, and the boot partition has room for 60.0 MiB", |it| {
+        ("room", "61.0 MiB, and the boot partition has 60.0 MiB free", |it| {
             it.bytes = 61 << 20;
         }),
-        ("room", "51.0 MiB, and memory has room for 50.0 MiB", |it| it.bytes = 51 << 20),
+        ("room", "51.0 MiB, and memory has 50.0 MiB free", |it| it.bytes = 51 << 20),
         ("version", "is no version", |it| it.version = "next"),
     ];
     for (check, found, harm) in cases {
@@ -133,7 +135,7 @@ fn bad_upgrades_are_refused_each_by_its_check() {
 }
 
 #[test]
-fn worker_and_a_machine_that_stays_up_need_no_quorum() {
+fn quorum_check_skips_workers_and_upgrades_without_reboot() {
     let mut upgrade = good();
     upgrade.machine.voters[2].1 = false;
     upgrade.machine.name = "n4".to_owned();
@@ -144,7 +146,7 @@ fn worker_and_a_machine_that_stays_up_need_no_quorum() {
 }
 
 #[test]
-fn image_says_of_itself_which_stores_this_program_reads() {
+fn image_store_level_matches_supported_feature_level() {
     let reads = podium_store::FeatureLevel::SUPPORTED.0;
     assert_eq!(podium_init::os_image::STORE_LEVEL, reads);
 }

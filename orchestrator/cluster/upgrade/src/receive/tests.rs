@@ -29,7 +29,7 @@ fn good() -> Vec<u8> {
     image(&Manifest { version, architecture: Platform::host().architecture, ..Manifest::default() })
 }
 
-/// Sends these bytes in pieces for this digest, and then `end`, if it is any.
+/// Streams these bytes in chunks for this digest, followed by the error `end`, if any.
 async fn send(
     bytes: &[u8],
     digest: &str,
@@ -56,19 +56,19 @@ fn check_of(taken: Result<(OsVersion, Vec<u8>), ReceiveError>) -> String {
 }
 
 #[tokio::test]
-async fn image_is_taken_whole() {
+async fn valid_image_is_received_intact() {
     let image = good();
     let (version, got) = send(&image, Digest::of(&image).as_str(), None).await.expect("taken");
     assert!(version.to_string() == "0.2.0" && got == image);
 }
 
 #[tokio::test]
-async fn bad_image_is_refused_although_its_head_is_good() {
+async fn bad_image_with_valid_header_is_rejected() {
     let image = good();
     let digest = Digest::of(&image);
     let cut = &image[..image.len() - 1000];
     assert_eq!(check_of(send(cut, digest.as_str(), None).await), "digest");
-    // Somebody has named the digest of the file that was cut.
+    // The requested digest is that of the truncated file.
     assert_eq!(check_of(send(cut, Digest::of(cut).as_str(), None).await), "image");
     let script = b"#!/bin/sh";
     assert_eq!(check_of(send(script, Digest::of(script).as_str(), None).await), "image");
@@ -78,11 +78,11 @@ async fn bad_image_is_refused_although_its_head_is_good() {
 }
 
 #[tokio::test]
-async fn image_that_does_not_come_is_not_refused() {
+async fn failed_transfer_is_retryable_error_not_rejection() {
     let image = good();
     let broken = send(&image[..300_000], "", Some(io::Error::other("cut off"))).await;
     assert_eq!(
         broken.err(),
-        Some(ReceiveError::Broken("the image did not come: cut off".to_owned()))
+        Some(ReceiveError::Broken("cannot receive the image: cut off".to_owned()))
     );
 }

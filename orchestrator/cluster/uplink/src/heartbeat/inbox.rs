@@ -1,7 +1,7 @@
-//! Beats that the leader has not taken yet: the last one of each node.
+//! Coalescing queue of heartbeats for the leader, holding the latest from each node.
 //!
-//! However long the leader is busy, it misses no node that has spoken meanwhile. A queue with an end would lose the same nodes again
-//! and again, if the leader's turns are about as long as their beats are apart.
+//! No node is missed, however long the leader is busy. A bounded queue would repeatedly drop the same nodes when the leader's cycle matches
+//! the heartbeat interval.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoValues;
@@ -15,13 +15,11 @@ use tokio::time::sleep;
 
 use crate::endpoint_draining::DrainProgress;
 
-/// Beats are gathered for this long before the leader is woken for them: to wake it costs as much as ten beats, and a silence is
-/// more than a hundred times as long.
+/// Batching delay before waking the leader. A wakeup costs as much as ten heartbeats, and the heartbeat timeout is over 100 times longer.
 const GATHERING: Duration = Duration::from_millis(20);
-/// Among fewer machines than this, it is woken for each: that takes a few hundredths of a core at most.
+/// Cluster size from which heartbeats are batched. Below it, per-heartbeat wakeups cost a few percent of a core at most.
 const GATHERING_FROM: u32 = 500;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Inbox {
     waiting: Mutex<BTreeMap<String, Heartbeat>>,
@@ -34,7 +32,7 @@ impl Inbox {
         self.filled.notify_one();
     }
 
-    /// All that is put in. `progress` knows how many machines there are.
+    /// Streams the queued heartbeats. `progress` provides the cluster size.
     pub(super) fn empty(
         self: Arc<Self>,
         progress: Arc<DrainProgress>,

@@ -1,4 +1,4 @@
-//! Three nodes in one process, joined by pipes that can be cut.
+//! Heartbeat tests with three in-process nodes and partitionable pipes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,11 +18,11 @@ use super::*;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Ways from one node to others.
+/// Connections from one node to the others.
 struct Pipes {
     from: String,
     boards: BTreeMap<String, Arc<HeartbeatTable>>,
-    /// Nothing passes any more, and nobody is told.
+    /// When set, all traffic is silently dropped.
     cut: Arc<AtomicBool>,
 }
 
@@ -44,7 +44,7 @@ impl HeartbeatDialer for Pipes {
     }
 }
 
-/// Passes bytes on both ways until it is cut; then it swallows them.
+/// Relays bytes in both directions, and drops them while partitioned.
 async fn relay(one: impl Session, other: impl Session, cut: Arc<AtomicBool>) {
     let ((mut a, mut b), (mut c, mut d)) = (split(one), split(other));
     let there = pass(&mut a, &mut d, &cut);
@@ -69,7 +69,7 @@ async fn pass(
     }
 }
 
-/// Fast enough for a test.
+/// Short timings for tests.
 fn timings() -> Timings {
     let millis = Duration::from_millis;
     Timings { beat: millis(20), silence: millis(300), alone: millis(900), ..Timings::default() }
@@ -124,7 +124,7 @@ async fn until(
 }
 
 #[tokio::test]
-async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
+async fn voters_receive_all_heartbeats_but_only_voter_peer_reports() {
     let room = room();
     let mut beats = room.boards["n1"].told();
     let hears = |beat: &Heartbeat, of: &str| beat.hears.contains_key(of);
@@ -138,7 +138,7 @@ async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
     };
     timeout(DEADLINE, says).await.expect("n3 hears the answers of n2");
     let mut beats = room.boards["n1"].told();
-    // The first of them may have been made before.
+    // The first heartbeats may have been built earlier.
     for _ in 0..3 {
         let beat = until(&mut beats, |beat| beat.from == "n3").await;
         assert!(beat.ready && beat.hears.is_empty(), "it does not vote: {:?}", beat.hears);
@@ -149,7 +149,7 @@ async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
 }
 
 #[tokio::test]
-async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended() {
+async fn partitioned_node_reports_it_and_recovers_after_healing() {
     let mut room = room();
     let mut beats = room.boards["n1"].told();
     until(&mut beats, |beat| beat.from == "n3").await;
@@ -169,7 +169,7 @@ async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended
 }
 
 #[tokio::test]
-async fn a_busy_leader_misses_no_node_and_hears_the_last_of_each() {
+async fn busy_leader_gets_latest_heartbeat_of_every_node() {
     const NODES: usize = 20_000;
     let board =
         HeartbeatTable::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
@@ -183,7 +183,7 @@ async fn a_busy_leader_misses_no_node_and_hears_the_last_of_each() {
 }
 
 #[tokio::test]
-async fn stranger_that_says_nothing_known_is_not_heard() {
+async fn malformed_heartbeat_is_not_recorded() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let board = HeartbeatTable::new("n1", timings(), clock, progress("n1"));
     let (mut here, there) = tokio::io::duplex(64);
@@ -199,7 +199,7 @@ fn record(key: &ObjectKey, revision: u64, value: &Value) -> Record {
     Record { key, value, create_revision: at, mod_revision: at, version: 1 }
 }
 
-/// The slice of a Service with one pod, `web`.
+/// The EndpointSlice of a Service with one pod, `web`.
 fn slice(revision: u64, ending: bool) -> Record {
     let conditions = json!({"ready": !ending, "serving": true, "terminating": ending});
     let endpoint =
@@ -210,7 +210,7 @@ fn slice(revision: u64, ending: bool) -> Record {
 }
 
 #[tokio::test]
-async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
+async fn terminating_pod_waits_until_all_nodes_remove_its_endpoint() {
     let room = room();
     let store = WatchCache::new(MemberId(1), HistoryLimits::default());
     let node = |name: &String| {
@@ -243,7 +243,7 @@ async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
     assert!(store.apply(Revision(7), vec![CacheChange::Put(Arc::new(slice(7, true)))]));
     programmed("n1", 7);
     programmed("n3", 8);
-    // What n3 says of its table comes before the last of these beats.
+    // n3's service table progress arrives before the last of these heartbeats.
     let mut beats = room.boards["n1"].told();
     for _ in 0..3 {
         until(&mut beats, |beat| beat.from == "n3").await;
@@ -255,7 +255,7 @@ async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
 }
 
 #[test]
-fn what_is_said_stays_as_it_is() {
+fn heartbeat_encoding_is_stable() {
     let hears = vec![("n2".to_owned(), 300)];
     check(&HeartbeatMessage::V1 { ready: true, hears }, b"\x00\x01\x01\x02n2\xac\x02");
     check(
@@ -267,7 +267,7 @@ fn what_is_said_stays_as_it_is() {
 }
 
 #[test]
-fn workers_of_a_large_cluster_beat_more_seldom_and_often_enough() {
+fn large_cluster_sends_fewer_heartbeats_within_timeout() {
     assert_eq!([0, 3000, 3001, 10_000, 100_000].map(beats_apart), [1, 1, 2, 3, 3]);
     let timings = Timings::default();
     let longest = timings.beat * BEATS_APART_MAX;

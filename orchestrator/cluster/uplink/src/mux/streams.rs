@@ -1,7 +1,7 @@
-//! The lanes of one connection: their frames, what waits in each direction, and how much may.
+//! Streams of a multiplexed connection: framing, buffering and flow control.
 //!
-//! Invariant: whatever the other end says or leaves unread, no more is kept than a window for each lane, and twice
-//! [`OUT_BYTES`]. A lane at rest has next to no buffer.
+//! Invariant: whatever the peer does, buffering is bounded by one window per stream plus twice [`OUT_BYTES`]. An idle stream holds almost
+//! no buffer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -14,15 +14,15 @@ use tokio::time::Instant;
 
 use super::SessionKind;
 
-/// What may be on its way on a lane: megabytes a second across a continent, and a second of the slowest line that a machine has.
+/// Flow-control window per stream. It allows megabytes a second across a continent, and takes one second on the slowest link.
 pub(super) const WINDOW_BYTES: usize = 128 * 1024;
-/// All pods of a node may call at once, each more than once.
+/// Maximum concurrent streams. All pods of a node may make several calls at once.
 pub(super) const LANES_MAX: usize = 256;
-/// So many more are for beats alone: a node whose calls all wait for a busy voter is not to be taken for dead.
+/// Extra streams reserved for heartbeats, so that a node whose calls are waiting on a busy voter is not considered dead.
 const BEAT_LANES: usize = 2;
-/// Lanes wait while so much is not sent. Only one who opens and closes lanes without reading gets it to twice that.
+/// Send buffer size at which writers block. Only a peer that opens and closes streams without reading can double it.
 const OUT_BYTES: usize = 1024 * 1024;
-/// A buffer that is empty keeps so much room: enough for a beat.
+/// Capacity that an empty buffer retains, enough for a heartbeat.
 const SPARE_BYTES: usize = 256;
 
 const HEAD_BYTES: usize = 7;
@@ -32,7 +32,7 @@ const DATA: u8 = 2;
 const MORE: u8 = 3;
 const CLOSE: u8 = 4;
 
-/// See the module. Clones are the same.
+/// The streams of one connection. Clones share the same state.
 #[derive(Clone, Default)]
 pub(super) struct MuxStreams(Arc<Mutex<State>>);
 
@@ -40,32 +40,32 @@ pub(super) struct MuxStreams(Arc<Mutex<State>>);
 struct State {
     ends: BTreeMap<u32, StreamState>,
     last_id: u32,
-    /// What has come of the next frame's head.
+    /// The partially received frame header.
     head: Vec<u8>,
-    /// How many bytes of the present frame are still to come, and for which lane if they are for one.
+    /// Remaining bytes of the current frame, and its stream if it is a data frame.
     body: (usize, Option<u32>),
     out: VecDeque<u8>,
     carrier: Option<Waker>,
-    /// When bytes were first said after the last had come.
+    /// Time of the first send since the last receive.
     owed: Option<Instant>,
     creditor: Option<Waker>,
     is_over: bool,
 }
 
-/// This end of a lane.
+/// The local state of a stream.
 #[derive(Default)]
 struct StreamState {
     inbox: VecDeque<u8>,
-    /// What was read of it, and the other end has not been allowed again.
+    /// Bytes read but not yet credited to the peer.
     read_bytes: usize,
-    /// What was written, and has not been allowed again.
+    /// Bytes written but not yet credited by the peer.
     written_bytes: usize,
     is_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-/// A session within a connection. Dropping it closes it, behind what was written.
+/// A stream within a connection. Dropping it closes it after any written data.
 pub(super) struct MuxStream {
     lanes: MuxStreams,
     id: u32,
@@ -78,7 +78,7 @@ impl MuxStreams {
             return Err("the connection has ended");
         }
         if state.is_full(purpose == SessionKind::Beats) {
-            return Err("too many calls are under way");
+            return Err("too many concurrent calls on the connection");
         }
         let mut id = state.last_id.wrapping_add(1);
         while state.ends.contains_key(&id) {
@@ -94,7 +94,7 @@ impl MuxStreams {
         Ok(MuxStream { lanes: self.clone(), id })
     }
 
-    /// Takes bytes of the connection; gives the lanes that the other end has opened by them.
+    /// Processes received bytes and returns any streams that the peer has opened.
     pub(super) fn receive(&self, bytes: &[u8]) -> io::Result<Vec<(SessionKind, MuxStream)>> {
         let opened = self.lock().receive(bytes)?;
         let lane = |(purpose, id)| (purpose, MuxStream { lanes: self.clone(), id });
@@ -175,7 +175,7 @@ impl State {
             bytes = rest;
             if left > 0 {
                 self.body.0 -= taken.len();
-                // What comes for a lane that was closed here is passed over.
+                // Discard data for a locally closed stream.
                 lane.and_then(|id| self.ends.get_mut(&id)).map_or(Ok(()), |end| end.take(taken))?;
                 continue;
             }
@@ -188,17 +188,17 @@ impl State {
             }
         }
         match self.out.len() > 2 * OUT_BYTES {
-            true => Err(io::Error::other("the other end does not read")),
+            true => Err(io::Error::other("the peer is not reading from the connection")),
             false => Ok(opened),
         }
     }
 
-    /// Does what the head of a frame says; gives the purpose of a lane that it opens.
+    /// Handles a frame header. Returns the stream type if it opens one.
     fn heed(&mut self, kind: u8, id: u32) -> io::Result<Option<SessionKind>> {
         let is_full = self.is_full(kind == OPEN_BEATS);
         match (kind, self.ends.get_mut(&id)) {
             (OPEN_CALLS | OPEN_BEATS, Some(_)) => {
-                return Err(io::Error::other("the other end opens a lane twice"));
+                return Err(io::Error::other("the peer opened a stream twice"));
             }
             (OPEN_CALLS | OPEN_BEATS, None) if is_full => self.say(CLOSE, id, &[]),
             (OPEN_CALLS | OPEN_BEATS, None) => {
@@ -223,7 +223,7 @@ impl State {
 impl StreamState {
     fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.read_bytes + self.inbox.len() + bytes.len() > WINDOW_BYTES {
-            return Err(io::Error::other("the other end says more than it was allowed"));
+            return Err(io::Error::other("the peer exceeded the flow-control window"));
         }
         self.inbox.extend(bytes);
         wake(&mut self.reader);
@@ -246,7 +246,7 @@ fn wake(waker: &mut Option<Waker>) {
 fn consume(buffer: &mut VecDeque<u8>, bytes: usize) {
     buffer.drain(..bytes);
     if buffer.is_empty() {
-        // What comes next is in one piece again.
+        // Reset the ring buffer, so that the next data is contiguous.
         buffer.clear();
         buffer.shrink_to(SPARE_BYTES);
     }
@@ -300,12 +300,12 @@ impl AsyncWrite for MuxStream {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// What was written is sent without being asked for.
+    /// Written data is sent without an explicit flush.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
-    /// No lane is half closed.
+    /// Streams do not support half-close.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -12,7 +12,7 @@ use crate::transport::{Connect, ConnectResult, MuxTransport, VoterTransport as _
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A voter that repeats what it hears on lanes for calls, and never reads those for beats.
+/// A voter that echoes call streams and never reads heartbeat streams.
 fn echo(session: DuplexStream) -> JoinHandle<io::Result<()>> {
     tokio::spawn(carry(session, |purpose, lane| async move {
         let (mut incoming, mut outgoing) = split(lane);
@@ -33,7 +33,7 @@ async fn repeats(lane: &mut Box<dyn Session>, said: &[u8]) {
 }
 
 #[tokio::test]
-async fn a_lane_that_is_not_read_holds_up_no_other() {
+async fn unread_stream_does_not_block_others() {
     let (here, there) = duplex(1000);
     let (trunk, voter) = (MuxConnection::start(here), echo(there));
     let mut stuck = trunk.open(SessionKind::Beats).expect("a lane");
@@ -48,7 +48,7 @@ async fn a_lane_that_is_not_read_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn lanes_that_are_closed_make_room_at_both_ends() {
+async fn closed_streams_free_capacity_at_both_ends() {
     let (here, there) = duplex(1000);
     let (trunk, _voter) = (MuxConnection::start(here), echo(there));
     for _ in 0..2 * LANES_MAX {
@@ -60,12 +60,12 @@ async fn lanes_that_are_closed_make_room_at_both_ends() {
 }
 
 #[tokio::test]
-async fn what_is_said_on_a_trunk_stays_as_it_is() {
+async fn multiplexing_wire_format_is_stable() {
     let (here, mut there) = duplex(1000);
     let trunk = MuxConnection::start(here);
     let mut lane = trunk.open(SessionKind::Beats).expect("a lane");
     lane.write_all(b"ab").await.expect("written");
-    // A kind of a later version, and an answer.
+    // An unknown frame kind from a later version, then a response.
     there.write_all(b"\x09\x01\0\0\0\x01\0x\x02\x01\0\0\0\x01\0y").await.expect("written");
     assert_eq!(lane.read_u8().await.expect("an answer"), b'y');
     drop(lane);
@@ -75,14 +75,14 @@ async fn what_is_said_on_a_trunk_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_worker_that_says_more_than_it_may_loses_its_trunk() {
+async fn flow_control_violation_closes_connection() {
     let (mut here, there) = duplex(1000);
     let voter = echo(there);
     let frame = [b"\x02\x01\0\0\0\xff\xff".as_slice(), &[0; 0xffff]].concat();
     let said = [b"\x01\x01\0\0\0\0\0".as_slice(), &frame, &frame, &frame].concat();
     assert!(timeout(LIMIT, here.write_all(&said)).await.expect("in time").is_err());
     let error = voter.await.expect("no panic").expect_err("it has ended");
-    assert!(error.to_string().contains("more than it was allowed"), "{error}");
+    assert!(error.to_string().contains("exceeded the flow-control window"), "{error}");
 }
 
 /// Gives the other end of each connection to the test.
@@ -108,7 +108,7 @@ fn switchboard(has_trunks: bool, silence: Duration) -> (Arc<FakeConnector>, MuxT
 }
 
 #[tokio::test]
-async fn sessions_share_a_connection_unless_the_voter_is_of_the_version_before() {
+async fn sessions_share_a_connection_unless_voter_is_older() {
     let (trunk, node, beat) = (Protocol::Trunk, Protocol::Node, Protocol::Beat);
     for (has_trunks, expected) in [(true, vec![trunk]), (false, vec![node, node, beat])] {
         let (board, trunks) = switchboard(has_trunks, LIMIT);
@@ -121,7 +121,7 @@ async fn sessions_share_a_connection_unless_the_voter_is_of_the_version_before()
 }
 
 #[tokio::test]
-async fn a_trunk_that_owes_an_answer_for_too_long_is_replaced() {
+async fn unresponsive_connection_is_replaced() {
     let (board, trunks) = switchboard(true, Duration::from_nanos(1));
     let mut first = trunks.open(&[1], SessionKind::Beats).await.expect("a session");
     trunks.open(&[1], SessionKind::Calls).await.expect("a session");

@@ -1,7 +1,7 @@
-//! A telling as news, and back.
+//! Encoding and compression of watch batches for workers.
 //!
-//! What all nodes are told is deflated once, and the same bytes go to each. Names of fields are most of an object, and the objects of
-//! a parcel are of one kind: little more travels than their keys and addresses.
+//! Changes shared by all nodes are deflated once, and the same bytes go to each. Field names dominate an object and a batch holds one kind,
+//! so little more than keys and addresses is sent.
 
 use std::io::{Read as _, Write as _};
 
@@ -14,13 +14,13 @@ use podium_store::CacheChange;
 
 use super::wire::{Change, FRAME_BYTES, WatchMessage};
 
-/// Less goes as it is.
+/// Minimum batch size to compress.
 const PACKED_BYTES_LEAST: usize = 1024;
-/// What is not packed is ended as a frame with so many bytes: a large object still fits behind them.
+/// Size at which an uncompressed frame is closed, leaving space for one large object.
 const PLAIN_BYTES: usize = FRAME_BYTES / 4;
 
 impl WatchMessage {
-    /// All of a telling, in its order.
+    /// Encodes a batch as ordered messages.
     pub(super) fn packed(telling: &WatchBatch) -> Vec<Self> {
         let (mut all, mut plain, mut bytes) = (Vec::new(), Vec::new(), 0);
         let more = |plain: &mut Vec<Change>| {
@@ -55,12 +55,12 @@ impl WatchMessage {
 fn pack(changes: &[CacheChange]) -> Bytes {
     let changes: Vec<Change> = changes.iter().map(Change::from).collect();
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
-    // Nothing fails that is written to memory; and no node takes no bytes for no changes.
+    // In-memory writes cannot fail. If one did, nodes would reject the empty payload instead of reading it as no changes.
     let written = postcard::to_stdvec(&changes).map(|bytes| encoder.write_all(&bytes));
     written.ok().and_then(|_| encoder.finish().ok()).unwrap_or_default().into()
 }
 
-/// `None` for what is no parcel.
+/// Decompresses a batch. Returns `None` if it is invalid.
 pub(super) fn unpack(packed: &[u8]) -> Option<Vec<Change>> {
     let mut bytes = Vec::new();
     DeflateDecoder::new(packed).take(FRAME_BYTES as u64).read_to_end(&mut bytes).ok()?;

@@ -1,28 +1,25 @@
-//! The node's side of its certificate: asks a voter for it.
+//! Client for requesting a node certificate from a voter.
 
 use podium_peer::frame::{self, FrameError};
 
 use super::Dial;
 use super::wire::{FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
 
-/// Why a voter gave none.
+/// An error from a certificate request.
 #[derive(Debug, thiserror::Error)]
 pub enum NoCertificate {
-    /// None can be reached.
     #[error("no voter answers: {0}")]
     Unreachable(String),
     /// The session broke.
     #[error("the voter does not answer")]
     Silent(#[from] FrameError),
-    /// It says why.
-    #[error("the voter refuses: {0}")]
+    #[error("the voter rejected the certificate request: {0}")]
     Refused(String),
-    /// It has not understood.
-    #[error("the voter answers to something else")]
+    #[error("unexpected response from the voter")]
     Unexpected,
 }
 
-/// A certificate, in PEM, for the key that has signed the request. Each time another voter's turn comes.
+/// Requests a PEM certificate for the CSR's key. Successive calls rotate through the voters.
 pub async fn certify(dial: &dyn Dial, request: Vec<u8>) -> Result<String, NoCertificate> {
     let mut session = dial.dial().await.map_err(NoCertificate::Unreachable)?;
     frame::say(&mut session, &WorkerRequest::Certify { request }, PATIENCE).await?;

@@ -1,7 +1,7 @@
-//! The API as a node without one uses it: calls to a voter.
+//! Worker API client, which sends calls to a voter.
 //!
-//! A node whose voter has had no time for a call makes one call at a time, in their order, until none waits any more. So a voter that
-//! is behind has one call of each node before it, not one of each pod: it would do little else than refuse those, and hear them again.
+//! After a voter reports overload, the node sends its calls one at a time, in order, until none is waiting. An overloaded voter thus queues
+//! one call per node instead of one per pod, and does not spend its time rejecting retries.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,17 +15,17 @@ use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
 use super::{Dial, Session};
 use podium_api::client::{ApiError, Client};
 
-/// Sessions that wait for the next call. A node's parts seldom call at the same time.
+/// Maximum pooled idle sessions. A node's components rarely call concurrently.
 const IDLE_MAX: usize = 4;
 
-/// The reason of a refusal that is no voter's: none answers.
+/// The error reason used when no voter is reachable.
 pub const NO_VOTER: &str = "NoVoter";
 
-/// See the module.
+/// A worker's API client.
 pub struct RemoteClient {
     dial: Arc<dyn Dial>,
     idle: Mutex<Vec<Box<dyn Session>>>,
-    /// Each call that stands in this line holds it.
+    /// Serializes calls during overload. Each queued call holds a reference.
     line: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -46,11 +46,11 @@ impl RemoteClient {
         self.ask_now(ask).await
     }
 
-    /// A call may have been made although its answer was lost; what nodes call carries a revision or a uid, so that
-    /// making it again is refused or changes nothing.
+    /// Sends a call, with retries. A lost response may hide a success, but node calls carry a revision or UID, so a repeat is rejected or
+    /// has no effect.
     async fn ask_now(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
         while let Some(mut session) = self.pop() {
-            // The voter may have gone while the session was idle: then another is opened.
+            // An idle session may be stale. If so, try another.
             if let Ok(answer) = converse(&mut session, ask).await {
                 self.push(session);
                 return Ok(answer);
@@ -88,11 +88,11 @@ fn unavailable(reason: impl std::fmt::Display) -> ApiError {
 }
 
 fn unexpected() -> ApiError {
-    let message = "the voter gave an answer to something else".to_owned();
+    let message = "unexpected response from the voter".to_owned();
     ApiError { code: 500, reason: "InternalError".to_owned(), message }
 }
 
-/// The object that a voter has answered with.
+/// Decodes the object in a voter's response.
 fn object_of(answer: VoterResponse) -> Result<Option<Value>, ApiError> {
     match answer {
         VoterResponse::Object(None) => Ok(None),
@@ -128,7 +128,7 @@ impl Client for RemoteClient {
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
         Box::pin(async move {
             let Some(ask) = WorkerRequest::call(step) else {
-                let message = "nodes do not make this call".to_owned();
+                let message = "this API call is not available to nodes".to_owned();
                 return Err(ApiError { code: 400, reason: "BadRequest".to_owned(), message });
             };
             match self.ask(&ask).await? {
@@ -146,7 +146,7 @@ impl Client for RemoteClient {
 
     fn lenders<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
-            // On a session of its own, which a voter of the version before ends.
+            // Use a separate session, because an older voter closes it on this request.
             let Ok(mut session) = self.dial.dial().await else { return Vec::new() };
             match converse(&mut session, &WorkerRequest::Lenders { image: image.to_owned() }).await
             {

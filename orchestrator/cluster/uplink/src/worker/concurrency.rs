@@ -1,6 +1,6 @@
-//! Work of which thousands may be asked for at once: some at a time, the oldest first.
+//! FIFO concurrency limiter for work that thousands of nodes may request at once.
 //!
-//! All that is under way is in the runtime's queue, in front of the next heartbeat. What waits here is not.
+//! Running work sits in the runtime's queue ahead of heartbeats. Work that waits here does not.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// What takes longer does not work, but waits: for a slow node, or for a webhook. It goes on, and keeps nobody waiting.
+/// Maximum time that a permit is held. Longer work is waiting on a slow node or a webhook, so it continues without blocking others.
 const TURN: Duration = Duration::from_secs(1);
 
-/// See the module. Clones are the same.
+/// A concurrency limiter. Clones share the same permits.
 #[derive(Clone)]
 pub(super) struct ConcurrencyLimit(Arc<Semaphore>);
 
-/// One of them.
+/// A permit.
 pub(super) struct Permit<'a>(Option<SemaphorePermit<'a>>);
 
 impl ConcurrencyLimit {
@@ -24,15 +24,15 @@ impl ConcurrencyLimit {
         Self(Arc::new(Semaphore::new(at_once)))
     }
 
-    /// Waits for one. Who gives up loses their place.
+    /// Waits for a permit. Cancelling loses the queue position.
     pub(super) async fn next(&self) -> Permit<'_> {
-        // It is never closed.
+        // The semaphore is never closed.
         Permit(self.0.acquire().await.ok())
     }
 }
 
 impl Permit<'_> {
-    /// Does the work to its end; the turn may be over before.
+    /// Runs the work to completion. The permit may be released earlier.
     pub(super) async fn spend<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let in_turn = timeout(TURN, &mut work).await;

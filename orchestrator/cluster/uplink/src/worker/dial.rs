@@ -1,4 +1,4 @@
-//! The way to some voter.
+//! Round-robin dialler for voters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,13 +10,13 @@ use crate::mux::SessionKind;
 use crate::transport::VoterTransport;
 use crate::voters::Voters;
 
-/// One voter after the other.
+/// Tries each voter in rotation.
 pub struct AnyVoter {
-    /// To each of them.
+    /// Transport to the voters.
     pub way: Arc<dyn VoterTransport>,
-    /// Who votes now.
+    /// The current voters.
     pub voters: Voters,
-    /// Whose turn it is.
+    /// Round-robin counter.
     pub turn: AtomicUsize,
 }
 

@@ -1,4 +1,4 @@
-//! Asks a voter who belongs to the store.
+//! Client for fetching the Raft member list from a voter.
 
 use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
@@ -6,18 +6,17 @@ use podium_peer::frame::{self, FrameError};
 use super::Session;
 use super::wire::{FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
 
-/// Why it is not known.
+/// An error from fetching the member list.
 #[derive(Debug, thiserror::Error)]
 pub enum NoMembers {
     /// The session broke.
     #[error("the voter does not answer")]
     Silent(#[from] FrameError),
-    /// It has not understood.
-    #[error("the voter answers to something else")]
+    #[error("unexpected response from the voter")]
     Unexpected,
 }
 
-/// The members as this voter has them; it may be behind others.
+/// Fetches this voter's member list, which may be stale.
 pub async fn members(session: &mut impl Session) -> Result<MemberList, NoMembers> {
     frame::say(session, &WorkerRequest::Members, PATIENCE).await?;
     match frame::hear(session, FRAME_BYTES, PATIENCE).await? {

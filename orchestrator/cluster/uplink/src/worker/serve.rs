@@ -1,4 +1,4 @@
-//! The voter's side: a node's calls; its share of the state is [`super::watch_server`]'s.
+//! Voter-side handler for node API calls. [`super::watch_server`] serves the node-scoped watch.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,53 +22,50 @@ use super::watch_server::tell;
 use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest, known_part};
 use podium_api::step_executor;
 
-/// Calls of nodes that are under way at once: two commits of the store, so that users' writes wait for no more than that.
+/// Maximum concurrent node calls: two store commit batches, which bounds the delay for users' writes.
 const CALLS: usize = 128;
-/// A call that has waited so long for its turn is refused, before its node gives up and sends it once more.
+/// Queue timeout. A call is rejected before its node times out and resends it.
 const CALL_WAIT: Duration = Duration::from_secs(10);
-/// Nodes that are told much at once: enough to fill a link while some of them wait for their windows.
+/// Maximum concurrent large watch transfers, enough to fill a link while some wait for flow control.
 const TELLINGS: usize = 32;
 
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The node has gone, or says what is not understood.
+    /// The node disconnected or sent a malformed frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// No feed can begin.
+    /// The watch could not be started.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Its feed has ended.
+    /// The watch stream ended.
     #[error(transparent)]
     Feed(#[from] FeedError),
 }
 
-/// Gives nodes their certificates as clients of the API.
+/// Issues API client certificates to nodes.
 pub trait NodeCertifier: Send + Sync {
-    /// In PEM, for the key of a request (PKCS#10, DER), to the node of this name, which has proven `key`.
-    ///
-    /// # Errors
-    /// Why there is none, for the node.
+    /// Issues a PEM certificate for a request (PKCS#10, DER) from the named node, authenticated by `key`. An error is sent to the node.
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String>;
 }
 
-/// What a voter serves nodes from.
+/// A voter's service for nodes.
 #[derive(Clone)]
 pub struct NodeService {
-    /// Their share of the state, and their calls.
+    /// The API pipeline that serves watches and calls.
     pub pipeline: Pipeline,
-    /// Whom they may trust, and whether they have a seat among them.
+    /// The Raft membership, from which nodes learn the trusted voters and their own role.
     pub members: watch::Receiver<MemberList>,
-    /// Says to the API's servers who they are.
+    /// Issues node client certificates.
     pub authority: Arc<dyn NodeCertifier>,
-    /// Those that follow.
+    /// The nodes' watch streams.
     pub feeds: NodeWatches,
     calls: ConcurrencyLimit,
     pub(super) tellings: ConcurrencyLimit,
 }
 
 impl NodeService {
-    /// Starts the reader of the feeds, which does nothing until a node follows.
+    /// Starts the watch dispatcher, which is idle until a node subscribes.
     #[must_use]
     pub fn start(
         pipeline: Pipeline,
@@ -82,18 +79,18 @@ impl NodeService {
     }
 }
 
-/// A node whose key has been checked.
+/// An authenticated node.
 #[derive(Clone, Debug)]
 pub struct AuthenticatedNode {
-    /// Its name.
+    /// The node's name.
     pub node: String,
     /// The public key.
     pub key: Vec<u8>,
-    /// Where it speaks from.
+    /// The source address.
     pub address: Option<IpAddr>,
 }
 
-/// Serves to its end a session of a node that is a connection of its own, as all are of workers of the version before.
+/// Serves a node session on a dedicated connection, as older workers use, until it ends.
 pub async fn serve<S>(
     stream: S,
     desk: &NodeService,
@@ -105,7 +102,7 @@ where
     serve_in(NodeDetail::Whole, stream, desk, visitor).await
 }
 
-/// Serves one session of a node to its end.
+/// Serves one node session until it ends.
 pub(crate) async fn serve_in(
     detail: NodeDetail,
     mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
@@ -118,7 +115,7 @@ pub(crate) async fn serve_in(
             Err(FrameError::Closed) => return Ok(()),
             read => postcard::from_bytes(&read?).map_err(FrameError::from)?,
         };
-        // The work is in boxes: tens of thousands of sessions are idle.
+        // Box the handlers, because tens of thousands of sessions are idle.
         let answer = match ask {
             WorkerRequest::Follow => {
                 return Box::pin(tell(stream, desk, &visitor.node, detail)).await;
@@ -188,7 +185,9 @@ async fn give_token(
 ) -> VoterResponse {
     let request = match serde_json::from_slice(request) {
         Ok(request) => request,
-        Err(error) => return refused(Status::bad_request(format!("no TokenRequest: {error}"))),
+        Err(error) => {
+            return refused(Status::bad_request(format!("invalid TokenRequest: {error}")));
+        }
     };
     match step_executor::token(pipeline, user, account, request).await {
         Ok(answer) => VoterResponse::Object(Some(answer.to_string().into())),
@@ -220,7 +219,7 @@ async fn make(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> VoterRes
 
 async fn revision_of(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> Result<u64, Status> {
     match call {
-        // Most calls are statuses of pods. As bytes they are read once, by their schema; as a step, twice, and copied.
+        // Most calls are pod status updates. Passing bytes parses them once; converting to a step would parse them twice and copy them.
         WorkerRequest::Update { key, subresource, object } => {
             let part = known_part(subresource).map_err(Status::bad_request)?;
             step_executor::update(pipeline, user, &key.into(), part, Input::Json(object)).await

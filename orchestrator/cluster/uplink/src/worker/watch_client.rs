@@ -1,4 +1,4 @@
-//! The node's side: keeps its mirror up to date from whichever voter answers.
+//! Worker side of the node-scoped watch: keeps the watch cache in sync from any reachable voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use super::batch_codec::unpack;
 use super::wire::{Change, FRAME_BYTES, PATIENCE, WatchMessage, WorkerRequest};
 use super::{Dial, Session};
 
-/// Follows for ever. What the mirror holds stays while no voter answers: pods go on. `members` is told who belongs to the store.
+/// Syncs forever. While no voter is reachable the cache keeps its contents, so pods keep running. `members` receives Raft membership
+/// updates.
 pub async fn follow(
     dial: Arc<dyn Dial>,
     mirror: WatchCache,
@@ -25,12 +26,12 @@ pub async fn follow(
             Ok(session) => session_of(session, &mirror, &mut members).await,
             Err(reason) => reason,
         };
-        tracing::warn!(reason = %ended, "this node does not follow the cluster; its pods go on");
+        tracing::warn!(reason = %ended, "cannot sync cluster state from a voter; pods keep running");
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// Follows one voter; returns why that ended.
+/// Syncs from one voter and returns the reason why the session ended.
 async fn session_of(
     mut session: impl Session,
     mirror: &WatchCache,
@@ -57,7 +58,7 @@ async fn session_of(
             WatchMessage::More(changes) => earlier.extend(changes),
             WatchMessage::Packed(packed) => match unpack(&packed) {
                 Some(changes) => earlier.extend(changes),
-                None => return "what the voter says cannot be unpacked".to_owned(),
+                None => return "cannot decompress the voter's message".to_owned(),
             },
             WatchMessage::Part(records) => earlier.extend(records.into_iter().map(Change::Put)),
             WatchMessage::Whole { revision } => {
@@ -84,7 +85,7 @@ fn take_whole(
         Change::Put(put) => Ok(Record::from(put)),
         Change::Delete(_) => Err(NewsError::OutOfTurn),
     };
-    // A certificate that a pod names comes twice.
+    // A certificate that a pod references is sent twice.
     let mut records = all.into_iter().map(record).collect::<Result<Vec<_>, _>>()?;
     records.sort_by(|one, other| one.key.cmp(&other.key));
     records.dedup_by(|one, other| one.key == other.key);

@@ -1,4 +1,4 @@
-//! The voter's side of a feed: a node's share, and what becomes of it.
+//! Voter side of the node-scoped watch: streams a node's objects and their changes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -14,22 +14,23 @@ use super::concurrency::Permit;
 use super::serve::{NodeService, ServeError};
 use super::wire::{PATIENCE, WatchMessage};
 
-/// So many nodes are reminded within a [`REMINDER`] at most; more are each reminded more seldom. That the voter lives, their beats tell.
+/// Maximum number of bookmarks per [`REMINDER`]. With more nodes, each gets them less often; heartbeats already show that the voter is
+/// alive.
 const REMINDED_MAX: usize = 1000;
-/// A telling of more bytes waits for its turn.
+/// Batches above this size need a transfer permit.
 const LARGE_BYTES: usize = 16 * 1024;
 
-/// A node that listens.
+/// A subscribed node.
 struct Subscriber<'a, W> {
     outgoing: W,
     desk: &'a NodeService,
     detail: NodeDetail,
     members: watch::Receiver<MemberList>,
-    /// How long it knows that this voter may be silent.
+    /// The idle interval last announced to the node.
     pause: Duration,
 }
 
-/// Until the node goes, or the feed ends. Who is told [`NodeDetail::Whole`] is of the version before, and knows only its forms.
+/// Streams until the node disconnects or the watch ends. [`NodeDetail::Whole`] is for older workers, which know only the older messages.
 pub(super) async fn tell(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     desk: &NodeService,
@@ -41,7 +42,7 @@ pub(super) async fn tell(
     let mut listener = Subscriber { outgoing, desk, detail, members, pause: REMINDER };
     tokio::select! {
         ended = listener.follow(node) => ended,
-        // The node says nothing more; that it is gone is heard at once.
+        // The node sends nothing more, so this read detects a disconnect immediately.
         _ = incoming.read_u8() => Ok(()),
     }
 }
@@ -72,7 +73,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         }
     }
 
-    /// The whole is made only when it is the node's turn: who waits takes no memory, and does not fall behind.
+    /// Builds the initial list only after getting a permit, so that waiting nodes use no memory and do not fall behind.
     async fn begin(&mut self, node: &str) -> Result<NodeWatch, ServeError> {
         self.say_members().await?;
         let turn = self.turn().await?;
@@ -85,7 +86,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         turn.spend(begin).await
     }
 
-    /// The node hears meanwhile that it is not forgotten.
+    /// Waits for a transfer permit, sending keepalives meanwhile.
     async fn turn(&mut self) -> Result<Permit<'a>, FrameError> {
         let desk = self.desk;
         let mut turn = pin!(desk.tellings.next());
@@ -97,7 +98,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         }
     }
 
-    /// All who were woken together come to the queue before the first of them works.
+    /// Yields first, so that all tasks woken together join the queue before any of them works.
     async fn say_much(&mut self, telling: WatchBatch) -> Result<(), FrameError> {
         tokio::task::yield_now().await;
         self.say(telling).await

@@ -1,7 +1,7 @@
-//! What is said on a `podium-node/1` session.
+//! Wire format of `podium-node/1`.
 //!
-//! Postcard in frames. A session is either one [`WorkerRequest::Follow`], answered by [`WatchMessage`] for ever, or calls and other questions, one after
-//! the other, each with its [`VoterResponse`]. Objects are JSON.
+//! Messages are postcard in frames, and objects are JSON. A session is either one [`WorkerRequest::Follow`] followed by an endless stream
+//! of [`WatchMessage`], or a sequence of requests, each with its [`VoterResponse`].
 
 #![allow(
     missing_docs,
@@ -21,16 +21,16 @@ use serde_json::Value;
 
 use podium_api::client::ApiError;
 
-/// The largest value of the store (1.5 MiB) and what belongs to it; a share comes in parts of this size at most.
+/// Maximum frame size, which fits the largest store value (1.5 MiB) and its metadata. Lists are sent in chunks of at most this size.
 pub const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
-/// The message of a refusal by a voter that has had no time for a call. Nodes know it by these words.
+/// The error message of an overloaded voter. Nodes match on this exact text.
 pub(super) const BUSY: &str = "this voter is busy with earlier calls of nodes";
 
-/// From the node. The order of variants and fields is the format.
+/// A request from a node. The order of variants and fields is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerRequest {
-    /// Send the node's share, and what becomes of it.
+    /// List and watch the node's objects.
     Follow,
     Get {
         key: Key,
@@ -55,20 +55,20 @@ pub enum WorkerRequest {
         uid: String,
         grace_seconds: Option<i64>,
     },
-    /// A certificate for the node as a client of the API.
+    /// Issue an API client certificate for the node.
     Certify {
         /// PKCS#10, DER.
         request: Vec<u8>,
     },
-    /// Who belongs to the store; asked by one that does, and may not have heard that it does no more.
+    /// Return the Raft member list. A member sends this to detect its own removal.
     Members,
-    /// A token of a ServiceAccount, for a pod of the node.
+    /// Issue a ServiceAccount token for one of the node's pods.
     Token {
         account: Key,
-        /// A TokenRequest; the answer is one, too.
+        /// A TokenRequest. The response is also a TokenRequest.
         request: Vec<u8>,
     },
-    /// Which nodes may lend an image of containers.
+    /// List the nodes that may serve a container image peer to peer.
     Lenders {
         image: String,
     },
@@ -82,7 +82,7 @@ pub struct Key {
     name: String,
 }
 
-/// To a call.
+/// A voter's response to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum VoterResponse {
     Object(Option<Bytes>),
@@ -100,26 +100,26 @@ pub(super) enum VoterResponse {
     Names(Vec<String>),
 }
 
-/// To [`WorkerRequest::Follow`]: parts of the share, then that it is whole, then changes; and who belongs to the store.
+/// The response stream for [`WorkerRequest::Follow`]: list chunks, an end-of-list marker, then changes, along with membership updates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchMessage {
     Part(Vec<Put>),
     Whole {
         revision: u64,
     },
-    /// All changes up to a revision; none if only time has passed.
+    /// All changes up to a revision. Empty for a bookmark.
     Changes {
         revision: u64,
         changes: Vec<Change>,
     },
-    /// Said first, and whenever it changes.
+    /// The member list, sent first and on every change.
     Members(MemberList),
-    /// Changes that count with the next [`WatchMessage::Whole`] or [`WatchMessage::Changes`], and come before its own. This and what follows is said
-    /// only on a trunk.
+    /// Changes to prepend to the next [`WatchMessage::Whole`] or [`WatchMessage::Changes`]. This and the following variants are sent only
+    /// on multiplexed connections.
     More(Vec<Change>),
-    /// The same in postcard, deflated.
+    /// Changes to prepend, as deflated postcard.
     Packed(Bytes),
-    /// From now on a voter without news is silent for so long.
+    /// The voter's new idle interval between messages.
     Pause {
         seconds: u16,
     },
@@ -154,7 +154,7 @@ impl From<CacheUpdate> for WatchMessage {
 }
 
 impl Change {
-    /// Of its key and its value.
+    /// Returns the size of the key and value.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Put(put) => put.key.len() + put.value.len(),
@@ -231,7 +231,7 @@ impl From<ApiError> for VoterResponse {
 }
 
 impl WorkerRequest {
-    /// The call; `None` for a step that nodes do not make.
+    /// Converts a step to a request. Returns `None` for steps that nodes do not use.
     #[must_use]
     pub fn call(step: Step) -> Option<Self> {
         let json = |object: Value| object.to_string().into_bytes();
@@ -259,10 +259,11 @@ impl WorkerRequest {
         })
     }
 
-    /// The step that is asked for; for what is no call, or no JSON, an error that says so.
+    /// Converts the request to a step. Fails if it is not a write call or has invalid JSON.
     pub fn step(self) -> Result<Step, String> {
         let json = |bytes: &[u8]| -> Result<Value, String> {
-            serde_json::from_slice(bytes).map_err(|error| format!("the object is no JSON: {error}"))
+            serde_json::from_slice(bytes)
+                .map_err(|error| format!("the object is not valid JSON: {error}"))
         };
         Ok(match self {
             Self::Create { group, resource, object } => Step::Create {
@@ -290,17 +291,17 @@ impl WorkerRequest {
             | Self::Certify { .. }
             | Self::Members
             | Self::Lenders { .. }
-            | Self::Token { .. } => return Err("this is no call".to_owned()),
+            | Self::Token { .. } => return Err("the request is not a write call".to_owned()),
         })
     }
 }
 
-/// Nodes write objects and their status.
+/// Validates the subresource. Nodes write only objects and their status.
 pub(super) fn known_part(part: Option<String>) -> Result<Option<&'static str>, String> {
     match part.as_deref() {
         None => Ok(None),
         Some("status") => Ok(Some("status")),
-        Some(other) => Err(format!("nodes do not write the subresource {other}")),
+        Some(other) => Err(format!("nodes cannot write the subresource {other}")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! How fast replicas follow what is wanted: `spec.behavior`.
+//! HPA scaling behavior (`spec.behavior`): stabilization windows and rate-limiting policies.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,22 +11,22 @@ use podium_types::k8s::api::autoscaling::v2::{
 use super::ConditionReason;
 use crate::planted_bugs::{self, Bug};
 
-/// No window and no period may be longer.
+/// The maximum stabilization window or policy period.
 const MEMORY: Duration = Duration::from_secs(3600);
 
-/// The rounds of one autoscaler, the latest first.
+/// The recommendation history of one HPA, newest first.
 #[derive(Default)]
 pub(super) struct History(VecDeque<ScaleSample>);
 
 struct ScaleSample {
     at: Duration,
-    /// The replicas that it found.
+    /// The replica count observed in this round.
     present: i32,
     wanted: i32,
 }
 
 impl History {
-    /// Notes what is wanted. Gives how many there shall be for now, and what limits that.
+    /// Records the desired replica count. Returns the count to apply now and the limit that applied, if any.
     pub(super) fn pace(
         &mut self,
         spec: &Spec,
@@ -54,7 +54,10 @@ impl History {
             (paced > steady, "ScaleDownLimit", "behavior.scaleDown"),
         ];
         let limit = limits.into_iter().find(|(holds, ..)| *holds).map(|(_, reason, field)| {
-            (reason, format!("the load asks for {steady} replicas, and {field} allows {bounded}"))
+            (
+                reason,
+                format!("the metrics call for {steady} replicas, but {field} allows {bounded}"),
+            )
         });
         (bounded, limit)
     }
@@ -64,7 +67,7 @@ impl History {
         self.0.iter().take_while(move |round| now.saturating_sub(round.at) < span)
     }
 
-    /// How far the policies let the replicas go; `None` for not at all.
+    /// Returns the furthest replica count that the policies allow, or `None` if they allow no scaling.
     #[allow(clippy::arithmetic_side_effects, reason = "products of two `i32` fit in `i64`")]
     fn reach(&self, spec: &Spec, way: Direction, now: Duration) -> Option<i32> {
         let sign = if way == Direction::Up { 1 } else { -1 };
@@ -83,7 +86,7 @@ impl History {
     }
 }
 
-/// Each has its rules. Where the user gives none, they are Kubernetes'.
+/// A scaling direction. Each has its own rules, which default to those of Kubernetes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
     Up,
@@ -96,13 +99,13 @@ impl Direction {
         if self == Self::Up { behavior.scale_up.as_ref() } else { behavior.scale_down.as_ref() }
     }
 
-    /// By which share of its target a metric may be off.
+    /// The fraction by which a metric may deviate from its target.
     pub(super) fn tolerance(self, spec: &Spec) -> f64 {
         let given = self.rules(spec).and_then(|it| Quantity::parse(&it.tolerance.as_ref()?.0).ok());
         given.map_or(0.1, |share| share.milli_value() as f64 / 1000.0)
     }
 
-    /// For how many seconds a change must have been wanted.
+    /// The stabilization window, in seconds.
     fn window(self, spec: &Spec) -> i32 {
         if planted_bugs::active(Bug::ShrinkAtOnce) {
             return 0;
@@ -111,7 +114,7 @@ impl Direction {
         given.unwrap_or(if self == Self::Up { 0 } else { 300 })
     }
 
-    /// Unit, amount, and in how many seconds.
+    /// The scaling policies as `(type, value, period in seconds)`.
     pub(super) fn policies(self, spec: &Spec) -> Vec<(&str, i32, i32)> {
         match self.rules(spec).and_then(|rules| rules.policies.as_ref()) {
             Some(given) => {

@@ -1,5 +1,4 @@
-//! Metrics that servers of others give: of each pod, of one object, or of something outside the cluster. What is asked for them, and
-//! how many replicas the answer asks for.
+//! Custom and external HPA metrics (`Pods`, `Object`, `External`): builds the queries and computes the desired replica count.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use super::replica_calculator::{UsageSum, replicas};
 use super::target::named;
 use crate::pod::Pod;
 
-/// See the module.
+/// A custom or external metric of an HPA.
 pub(super) struct Metric<'a> {
     source: Source<'a>,
     identifier: &'a MetricIdentifier,
@@ -39,20 +38,20 @@ impl<'a> Metric<'a> {
         Some(Self { source, identifier, target })
     }
 
-    /// What to ask for a workload with these pods.
+    /// Builds the metric query for a workload with this pod selector.
     pub(super) fn question(&self, pods: &LabelSelector) -> MetricQuery {
         let about = match self.source {
             Source::Pods => MetricSubject::Pods(pods.to_string()),
             Source::Object(reference) => MetricSubject::Object(named(reference)),
             Source::External => MetricSubject::External,
         };
-        // Validation lets none pass that cannot be read.
+        // Validation rejects unparsable selectors.
         let series = LabelSelector::from_object(&json!(self.identifier.selector));
         let series = series.map(|selector| selector.to_string()).unwrap_or_default();
         MetricQuery { metric: self.identifier.name.clone(), series, about }
     }
 
-    /// How many replicas would bring it to its target, and what it is now.
+    /// Returns the replica count that would bring the metric to its target, and the metric's current value.
     pub(super) fn demand(
         &self,
         spec: &Spec,
@@ -62,16 +61,16 @@ impl<'a> Metric<'a> {
         let is_average = self.target.type_ == "AverageValue";
         let amount = if is_average { &self.target.average_value } else { &self.target.value };
         let amount = amount.as_ref().and_then(|amount| Quantity::parse(&amount.0).ok());
-        let target = amount.ok_or("it has no target")?.milli_value() as f64;
+        let target = amount.ok_or("the metric has no target value")?.milli_value() as f64;
         if readings.is_empty() {
-            return Err("its server has no value of it".to_owned());
+            return Err("the metrics API returned no value".to_owned());
         }
         let used: f64 = readings.iter().map(|it| it.value_milli as f64).sum();
         let (all, none) = (f64::from(present), UsageSum::default());
         let [measured, others] = match self.source {
             Source::Pods => of_pods(pods, readings, target)?,
             _ if is_average => [UsageSum { pods: all, used, meant: target * all }, none],
-            // What is too much is so with those that serve: more are not asked for while the last ones still start.
+            // Scale up from the ready pods only, so that no more replicas are requested while the last ones are starting.
             _ if used > target => {
                 let ready = pods.iter().filter(|pod| pod.ready()).count();
                 [UsageSum { pods: ready as f64, used, meant: target }, none]
@@ -84,7 +83,7 @@ impl<'a> Metric<'a> {
         Ok((replicas(spec, present, &measured, &others).max(0), json!({field: current})))
     }
 
-    /// The reason of the condition that says that it is not known.
+    /// Returns the condition reason and message for an unavailable metric.
     pub(super) fn failure(&self, why: &str) -> super::ConditionReason {
         let reason = match self.source {
             Source::Pods => "FailedGetPodsMetric",
@@ -107,7 +106,7 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// Of the pods that are ready and have a value, and of the others. What is said of pods that are not the workload's is not heard.
+/// Sums the ready pods that have a value and, separately, the rest. Ignores readings for pods outside the workload.
 fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[UsageSum; 2], String> {
     let values: BTreeMap<&str, i64> = readings.iter().map(|it| (&*it.of, it.value_milli)).collect();
     let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
@@ -119,7 +118,7 @@ fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[Usa
         sum.meant += target;
     }
     if measured.pods == 0.0 {
-        return Err("no pod is ready and has been measured".to_owned());
+        return Err("no metrics are available for any ready pod".to_owned());
     }
     Ok([measured, others])
 }

@@ -1,7 +1,7 @@
-//! Rounds of measurement: when, of whom, and what each autoscaler is advised.
+//! HPA metrics collection: schedules polling rounds and produces a recommendation for each HPA.
 //!
-//! An autoscaler is advised when the nodes have answered, and its own [`MetricsRequest`] if it has one. So a server of metrics that is slow
-//! holds up only those who ask it, and they do not ask again before they have an answer.
+//! An HPA is evaluated once the nodes have responded and its own [`MetricsRequest`], if any, has completed. A slow metrics server therefore
+//! delays only the HPAs that use it, and each of them has at most one query in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -22,32 +22,32 @@ use super::target::{self, Workload};
 use super::{ConditionReason, Recommendation, custom_metrics};
 use crate::cache::Cache;
 
-/// Nodes average over up to as long, so a load is answered within twice this.
+/// The polling interval. Nodes average usage over up to the same period, so scaling reacts within two intervals.
 const PAUSE: Duration = Duration::from_secs(10);
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// Each costs the leader a look at all pods of the workload, or at all rounds of a period.
+/// Maximum metrics plus policies per HPA. Each costs a scan of the workload's pods or of the rounds in a period.
 const MOST_RULES: usize = 32;
 
-/// What nodes have answered, by the name of who was asked.
+/// Stats summaries, keyed by the name of the queried node.
 pub type Summaries = BTreeMap<Arc<str>, Summary>;
 
-/// See the module.
+/// The state of HPA metrics collection.
 #[derive(Default)]
 pub(crate) struct MetricsPoller {
-    /// Whether nodes are being asked.
+    /// Whether node queries are in flight.
     is_asking: bool,
     due: Duration,
-    /// By the uid of an autoscaler.
+    /// Keyed by HPA UID.
     histories: BTreeMap<Arc<str>, History>,
-    /// The autoscalers whose inquiries are under way.
+    /// HPAs with API queries in flight.
     inquiring: BTreeSet<ObjectKey>,
-    /// What was found before the nodes have answered.
+    /// Query results that arrived before the nodes responded.
     early: BTreeMap<ObjectKey, MetricsResponse>,
-    /// What they have answered, for as long as somebody inquires.
+    /// The nodes' responses, kept while any query is in flight.
     summaries: Summaries,
-    /// What autoscalers have found of their targets of custom kinds.
+    /// The last `scale` subresource read by each HPA that targets a custom resource.
     scales: BTreeMap<ObjectKey, (ObjectRef, Scale)>,
     /// The uids of workloads that have more than one autoscaler.
     contested: BTreeSet<Arc<str>>,
@@ -62,7 +62,7 @@ impl MetricsPoller {
         (is_needed && !self.is_asking).then_some(self.due)
     }
 
-    /// The nodes to ask, and what to ask of others, if it is time to.
+    /// Starts a round if one is due. Returns the nodes to poll and the API queries to send.
     pub(crate) fn begin(
         &mut self,
         world: &Cache,
@@ -92,7 +92,7 @@ impl MetricsPoller {
         Some((nodes, inquiries))
     }
 
-    /// Takes in what the nodes say. Gives advice, by their uids, to all autoscalers that wait for nothing else.
+    /// Records the nodes' summaries. Returns recommendations, by UID, for all HPAs with no query outstanding.
     pub(crate) fn measured(
         &mut self,
         world: &Cache,
@@ -116,7 +116,7 @@ impl MetricsPoller {
         advice
     }
 
-    /// Takes in what has come of an inquiry. Gives advice if that was the last thing that its autoscaler waited for.
+    /// Records a query result. Returns a recommendation if the HPA now has all its inputs.
     pub(crate) fn found(
         &mut self,
         world: &Cache,
@@ -158,7 +158,7 @@ impl MetricsPoller {
         }
     }
 
-    /// Nothing if what was found is not what the autoscaler would ask now: the next round does.
+    /// Computes an HPA's recommendation. Returns `None` if the results belong to an outdated query; the next round retries.
     fn evaluate(
         &mut self,
         world: &Cache,
@@ -200,7 +200,7 @@ impl MetricsPoller {
         Some((uid, advice))
     }
 
-    /// Notes the scale that was found. Gives whether it names other pods than those that this round has asked about.
+    /// Caches the fetched scale. Returns whether its selector differs from the one used in this round's queries.
     fn learn(&mut self, MetricsResponse { inquiry, scale, .. }: &MetricsResponse) -> bool {
         let before = self.scales.remove(&inquiry.autoscaler);
         let (Some(named), Some(Ok(scale))) = (&inquiry.target, scale) else { return false };
@@ -208,7 +208,7 @@ impl MetricsPoller {
         before.is_none_or(|(_, before)| before.selector != scale.selector)
     }
 
-    /// What an autoscaler has to ask beside the nodes, if anything.
+    /// Returns the API queries that an HPA needs in addition to node stats, if any.
     fn inquiry(
         &self,
         world: &Cache,
@@ -241,7 +241,7 @@ impl MetricsPoller {
         Workload::of(world, autoscaler, known.map(|(_, scale)| scale))
     }
 
-    /// The workload, if the autoscaler is in charge of it.
+    /// Returns the workload if the HPA may scale it.
     fn charge<'a>(
         &self,
         autoscaler: &HorizontalPodAutoscaler,
@@ -250,22 +250,34 @@ impl MetricsPoller {
         let named = &autoscaler.spec.scale_target_ref;
         let called = format!("{}/{}", named.kind, named.name);
         let Some(workload) = workload else {
-            return Err(("FailedGetScale", format!("there is no {called} that could be scaled")));
+            return Err((
+                "FailedGetScale",
+                format!("scale target {called} does not exist or is not scalable"),
+            ));
         };
         if workload.replicas == 0 {
-            let why = format!("{called} has been scaled to zero, and stays so");
+            let why = format!("scaling is disabled because {called} has been scaled to zero");
             return Err(("ScalingDisabled", why));
         }
         if self.contested.contains(workload.object.uid()) {
-            return Err(("AmbiguousSelector", format!("{called} has another autoscaler too")));
+            return Err((
+                "AmbiguousSelector",
+                format!("{called} is also targeted by another autoscaler"),
+            ));
         }
         if workload.selector().is_none() {
-            return Err(("InvalidSelector", format!("the scale of {called} names no pods")));
+            return Err((
+                "InvalidSelector",
+                format!("the scale subresource of {called} has no pod selector"),
+            ));
         }
         let (spec, ways) = (&autoscaler.spec, [Direction::Up, Direction::Down]);
         let policies: usize = ways.map(|way| way.policies(spec).len()).iter().sum();
         if spec.metrics.as_ref().map_or(0, Vec::len) + policies > MOST_RULES {
-            return Err(("TooManyRules", format!("more than {MOST_RULES} metrics and policies")));
+            return Err((
+                "TooManyRules",
+                format!("the autoscaler has more than {MOST_RULES} metrics and policies"),
+            ));
         }
         Ok(workload)
     }

@@ -1,7 +1,7 @@
-//! How many replicas would bring every metric to its target.
+//! HPA replica calculator: the replica count that brings every metric to its target.
 //!
-//! Doubt counts against a change: a pod that is not measured is taken for idle where the others ask for more replicas, and for as busy as
-//! it should be where they ask for fewer. A metric that is not known at all lets none go.
+//! Missing data dampens scaling: a pod without metrics counts as idle on scale-up, and as at its target on scale-down. A metric that is
+//! entirely unavailable blocks scale-down.
 
 use std::time::Duration;
 
@@ -16,36 +16,36 @@ use super::behavior::Direction;
 use super::{ConditionReason, Recommendation, Summaries, custom_metrics};
 use crate::pod::{LongRunningContainer, Pod, rest_of};
 
-/// For so long after a pod is ready, its average has its start in it.
+/// The period after a pod becomes ready during which its average usage still includes its startup.
 const WARMING: Duration = Duration::from_secs(10);
 
 /// The pods of a workload.
 pub(super) struct TargetPods<'a> {
     pub(super) pods: Vec<&'a Pod>,
     pub(super) summaries: &'a Summaries,
-    /// One for each metric that servers of others were asked for, in their order.
+    /// One response per custom or external metric, in spec order.
     pub(super) answers: &'a [MetricResult],
     pub(super) now: Now,
 }
 
 struct Metric<'a> {
     resource: &'a str,
-    /// `None` for all of a pod.
+    /// `None` for the whole pod.
     container: Option<&'a str>,
     target: &'a MetricTarget,
 }
 
-/// Of some pods together, in thousandths of a processor or of a custom metric, or in bytes.
+/// Totals for a group of pods, in millicores, milli-units of a custom metric, or bytes.
 #[derive(Default)]
 pub(super) struct UsageSum {
     pub(super) pods: f64,
     pub(super) used: f64,
-    /// What they use when the metric is at its target.
+    /// The pods' usage when the metric is at its target.
     pub(super) meant: f64,
 }
 
 impl TargetPods<'_> {
-    /// Gives the number, and notes in the advice what it comes from.
+    /// Returns the desired replica count and records the underlying metrics in `advice`.
     pub(super) fn demand(
         &self,
         spec: &HorizontalPodAutoscalerSpec,
@@ -79,7 +79,7 @@ impl TargetPods<'_> {
         most.unwrap_or(advice.from)
     }
 
-    /// Of the pods that are measured, and of the others.
+    /// Sums the pods that have metrics and, separately, the rest.
     fn sums(&self, metric: &Metric<'_>) -> Result<[UsageSum; 2], String> {
         let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
         for pod in &self.pods {
@@ -88,7 +88,10 @@ impl TargetPods<'_> {
             let containers: Vec<&LongRunningContainer> =
                 pod.spec.containers.iter().filter(counts).collect();
             if containers.is_empty() {
-                return Err(format!("pod {} lacks the container that is measured", pod.key.name));
+                return Err(format!(
+                    "pod {} does not have the container that the metric names",
+                    pod.key.name
+                ));
             }
             let used: Option<f64> =
                 containers.iter().map(|it| self.used(pod, it, metric.resource)).sum();
@@ -98,7 +101,7 @@ impl TargetPods<'_> {
             sum.meant += metric.meant(&containers)?;
         }
         if measured.pods == 0.0 {
-            return Err("no pod is ready and has been measured".to_owned());
+            return Err("no metrics are available for any ready pod".to_owned());
         }
         Ok([measured, others])
     }
@@ -107,7 +110,7 @@ impl TargetPods<'_> {
         if rest_of(WARMING, pod.ready_since?, self.now).is_some() {
             return None;
         }
-        // Only its own node is believed.
+        // Trust only the stats from the pod's own node.
         let mut there = self.summaries.get(&pod.node)?.pods.iter();
         let stats = there.find(|it| it.pod_ref.uid == *pod.metadata.uid)?;
         let load = &stats.containers.iter().find(|it| it.name == container.name)?.load;
@@ -119,7 +122,7 @@ impl TargetPods<'_> {
 }
 
 impl Recommendation {
-    /// What a metric asks for and is. One that is not known asks for the replicas that there are.
+    /// Returns a metric's desired replicas and current value. An unavailable metric yields the current replica count.
     fn or_as_it_is(&mut self, found: Result<(i32, Value), ConditionReason>) -> (i32, Value) {
         found.unwrap_or_else(|why| {
             self.hindrance = Some(why);
@@ -137,7 +140,7 @@ pub(super) fn replicas(
     let (meant, pods) = (measured.meant + others.meant, measured.pods + others.pods);
     let enough = |used: f64| (used * pods / meant).ceil() as i32;
     let (least, most) = (measured.used, measured.used + others.meant);
-    // In a rollout there are more pods than replicas, or fewer.
+    // During a rollout the pod count can differ from the replica count.
     if least > meant * (1.0 + Direction::Up.tolerance(spec)) {
         enough(least).max(present)
     } else if most < meant * (1.0 - Direction::Down.tolerance(spec)) {
@@ -156,7 +159,7 @@ impl<'a> Metric<'a> {
         Some(Self { resource: &it.name, container: Some(&it.container), target: &it.target })
     }
 
-    /// What these containers of one pod should use.
+    /// Returns the target usage of these containers of one pod.
     fn meant(&self, containers: &[&LongRunningContainer]) -> Result<f64, String> {
         if let Some(amount) = &self.target.average_value {
             let amount = Quantity::parse(&amount.0).map_err(|error| error.to_string())?;

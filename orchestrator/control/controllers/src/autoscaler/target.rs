@@ -1,4 +1,4 @@
-//! What an autoscaler scales: a built-in workload as the world has it, or an object of a custom kind as its subresource `scale` told.
+//! HPA scale target: a built-in workload from the controller cache, or a custom resource read through its `scale` subresource.
 
 use podium_types::k8s::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler,
@@ -11,16 +11,16 @@ use crate::cache::Cache;
 use crate::object::Object;
 use crate::pod::Pod;
 
-/// See the module.
+/// The scale target of an HPA.
 pub(super) struct Workload<'a> {
     pub(super) object: &'a Object,
     pub(super) replicas: i32,
-    /// Of a custom kind.
+    /// Set only for a custom resource.
     pub(super) scale: Option<&'a Scale>,
 }
 
 impl<'a> Workload<'a> {
-    /// The one that an autoscaler names, if it is there and has replicas.
+    /// Resolves an HPA's target, if it exists and has a replica count.
     pub(super) fn of(
         world: &'a Cache,
         autoscaler: &HorizontalPodAutoscaler,
@@ -37,18 +37,18 @@ impl<'a> Workload<'a> {
         Some(Self { object, replicas: object.view.replicas()?, scale })
     }
 
-    /// Whether it still wants so many.
+    /// Whether the workload's desired replica count is still `replicas`.
     pub(super) fn wants(&self, replicas: i32) -> bool {
         let is_fresh = |scale: &Scale| scale.generation == self.object.metadata.generation;
         self.replicas == replicas && self.scale.is_none_or(is_fresh)
     }
 
-    /// The step that makes it want so many, unless it is changed meanwhile.
+    /// Returns a step that sets the replica count, conditional on the workload being unchanged.
     pub(super) fn scale_to(&self, replicas: i32) -> Step {
         self.object.patch(self.scale.map(|_| "scale"), json!({"spec": {"replicas": replicas}}))
     }
 
-    /// Which pods are its own; `None` if it does not say.
+    /// The workload's pod selector, if it has one.
     pub(super) fn selector(&self) -> Option<LabelSelector> {
         let selector = match self.scale {
             Some(scale) => LabelSelector::parse(&scale.selector),
@@ -70,7 +70,7 @@ impl<'a> Workload<'a> {
     }
 }
 
-/// The target of an autoscaler, if it is of no built-in kind.
+/// Returns the HPA's target if it is not a built-in kind.
 pub(super) fn custom(autoscaler: &HorizontalPodAutoscaler) -> Option<ObjectRef> {
     let named = named(&autoscaler.spec.scale_target_ref);
     kinds::of_kind(&named.group, "v1", &named.kind).is_none().then_some(named)

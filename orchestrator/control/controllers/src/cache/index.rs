@@ -1,6 +1,6 @@
-//! The world's indexes: each maps something a controller asks by to the objects that have it, or to the sum of them.
+//! Secondary indexes and aggregates of the controller cache.
 //!
-//! Invariant: they are a function of the objects there are, whatever happened before; nothing empty stays behind.
+//! Invariant: they depend only on the current objects, not on history, and keep no empty entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,20 +31,20 @@ type LabelPair = (String, String);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    /// Never gone through, so it needs no order; among a million random texts that would cost twenty misses of the cache.
+    /// Never iterated, so unordered. A tree of a million random strings would cost twenty CPU cache misses per lookup.
     pub(super) by_uid: HashMap<Arc<str>, Arc<ObjectKey>>,
     pub(super) dependents: BTreeMap<Arc<str>, Keys>,
     /// ReplicaSets and ControllerRevisions without a controller. (Pods without one have tallies.)
     pub(super) unowned: BTreeMap<NamespacedResource, Keys>,
-    /// Objects that select others by labels: each under one pair that it asks for, or under none if it asks in other ways only.
+    /// Objects with label selectors, each under one required label pair, or under `None` if it requires none.
     pub(super) selecting: BTreeMap<(NamespacedResource, Option<LabelPair>), Keys>,
     pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
-    /// Workloads that want to roll when what they use changes.
+    /// Workloads that opted in to restarts on configuration changes.
     pub(super) rolling: BTreeMap<NamespacedResource, Keys>,
     pub(super) linked: BTreeMap<IndexKey, Keys>,
-    /// By when they last occurred.
+    /// Ordered by last occurrence.
     pub(super) events: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
-    /// By when they were created.
+    /// Ordered by creation time.
     pub(super) finished_pods: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
     pub(super) nodes: Nodes,
     pub(super) tallies: PodCountIndex,
@@ -52,13 +52,13 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// An object has come (`None` before), has changed, or is gone (`None` after).
+    /// Updates the indexes for an object that was added (no `before`), changed or deleted (no `after`).
     pub(super) fn replace(&mut self, before: Option<&Object>, after: Option<&Object>) {
         let identity = |object: &Object| {
             let (metadata, kind) = (&object.metadata, std::mem::discriminant(&object.view));
             (Arc::clone(&metadata.uid), Arc::clone(&metadata.owners), kind)
         };
-        // Most changes are of a status, and leave alone what an object is found by.
+        // Most changes touch only the status and leave the identity indexes unchanged.
         if before.map(identity) != after.map(identity) {
             before.into_iter().for_each(|object| self.forget(object));
             after.into_iter().for_each(|object| self.introduce(object));
@@ -119,7 +119,7 @@ impl Index {
         }
     }
 
-    /// What follows from the contents.
+    /// Adds the index entries derived from an object's contents.
     fn insert(&mut self, object: &Object) {
         let key = &object.key;
         match &object.view {
@@ -209,7 +209,7 @@ fn selecting_place(object: &Object) -> Option<(NamespacedResource, Option<LabelP
             Some(selector.and_then(first_pair)?)
         }
         TypedView::PodDisruptionBudget(budget) => {
-            // An empty selector is every pod's budget.
+            // A PDB with an empty selector matches every pod.
             let selector = budget.spec.as_ref()?.selector.as_ref()?;
             selector.match_labels.as_ref().and_then(first_pair)
         }

@@ -1,7 +1,7 @@
-//! What many objects have in common, kept once.
+//! Interning of values that many cached objects share.
 //!
-//! The pods of one template have the same labels, the same owner and the same needs. Each object that is read looks here first, so
-//! a pod costs what tells it from the others.
+//! Pods of one template have the same labels, owner and requests. Interning them at decode time means that each pod costs only its unique
+//! fields.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::object::OwnerReference;
 use crate::pod::{PodClass, Spec};
 use crate::selector::Labels;
 
-/// Everything that objects share.
+/// The interning pools.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Interner {
     pub(crate) labels: Pool<Labels>,
@@ -20,15 +20,15 @@ pub(crate) struct Interner {
     pub(crate) names: Pool<str>,
 }
 
-/// Equal values, each kept once for as long as somebody uses it.
+/// An interning pool, which keeps one copy of each value while it is in use.
 #[derive(Debug)]
 pub(crate) struct Pool<T: ?Sized> {
     values: BTreeSet<Arc<T>>,
-    /// With so many values it is time to look for those that nobody uses any more.
+    /// The pool size that triggers the next sweep of unused values.
     sweep_at: usize,
 }
 
-/// The fewest values worth a look: below this a pool is small whatever is in it.
+/// The minimum sweep threshold; smaller pools are not worth sweeping.
 const FEW: usize = 64;
 
 impl<T: ?Sized> Default for Pool<T> {
@@ -44,7 +44,7 @@ impl<T: ?Sized> Clone for Pool<T> {
 }
 
 impl<T: ?Sized + Ord> Pool<T> {
-    /// The value that is there already, or this one from now on.
+    /// Returns the interned copy of `value`, inserting it if it is new.
     pub(crate) fn share(&mut self, value: Arc<T>) -> Arc<T> {
         if let Some(present) = self.values.get(&value) {
             return Arc::clone(present);
@@ -65,7 +65,7 @@ mod tests {
     use super::{FEW, Pool};
 
     #[test]
-    fn equal_values_are_kept_once_and_unused_ones_are_let_go() {
+    fn pool_interns_equal_values_and_drops_unused_ones() {
         let mut pool: Pool<str> = Pool::default();
         let first = pool.share("a".into());
         assert!(Arc::ptr_eq(&first, &pool.share("a".into())));

@@ -1,7 +1,7 @@
-//! The books of nodes: what each offers, what its pods take, and which they are.
+//! Per-node resource accounting (the counterpart of kube-scheduler's NodeInfo): allocatable resources, usage and bound pods.
 //!
-//! They stand in one array, in the order in which the nodes came, so that the scheduler goes through thousands of them at the speed of
-//! memory. A node's place in it is its [`NodeId`], for as long as there is a Node of that name or a pod bound to it.
+//! Entries are stored in one array, in arrival order, so that the scheduler scans thousands at memory speed. A node's index is its
+//! [`NodeId`], valid while a Node of that name or a pod bound to it exists.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,55 +16,53 @@ use super::topology_domains::{Domain, Domains};
 use crate::node_lifecycle::{condition, taint};
 use crate::pod::{Pod, PodClass, Spec};
 
-/// The label that says which host a node is; one without it is a host by its own name.
+/// The hostname topology label. It defaults to the node's name.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The label that says where it stands.
+/// The zone topology label.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The place of a node's book.
+/// The index of a node's accounting entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeId(u32);
 
 impl NodeId {
-    /// Its place in an array of [`Nodes::len`] entries.
+    /// The index into an array of [`Nodes::len`] entries.
     #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// What is known of a node.
+/// The accounting entry of one node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
-    /// Its name.
     pub name: Arc<str>,
-    /// The Node; `None` if there is none, and pods are bound to its name all the same.
+    /// `None` if pods are bound to this name but no Node exists.
     pub node: Option<Arc<Node>>,
-    /// Whether nothing about the node itself keeps any pod away: it is ready, not cordoned, and has no taint.
+    /// Whether the node accepts any pod: Ready, not cordoned and untainted.
     pub open: bool,
-    /// What it offers.
     pub allocatable: Resources,
-    /// What its pods take that have not finished.
+    /// The requests of the node's unfinished pods.
     pub usage: Usage,
-    /// Its host, and its zone if it says one.
+    /// The node's hostname domain and, if labelled, its zone domain.
     pub places: [Option<Domain>; 2],
     pods: Pods,
-    /// The sizes of the images that it has, by their shortest names.
+    /// The sizes of the node's images, by normalized name.
     images: BTreeMap<Box<str>, i64>,
 }
 
 impl NodeInfo {
-    /// How large an image is that the node has; zero if it has not.
+    /// The size of an image on the node; zero if it is absent.
     pub(crate) fn image_bytes(&self, image: &str) -> i64 {
         self.images.get(shortest(image)).copied().unwrap_or_default()
     }
 
-    /// The pods that are bound to it, whatever their phase.
+    /// The pods bound to the node, in any phase.
     pub fn pods(&self) -> impl Iterator<Item = &Arc<Pod>> {
         self.pods.values()
     }
 
-    /// The value of one of its labels.
+    /// The value of a node label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         label(self.node.as_ref()?, &self.name, key)
@@ -73,23 +71,23 @@ impl NodeInfo {
 
 type Pods = BTreeMap<Arc<ObjectKey>, Arc<Pod>>;
 
-/// All of them.
+/// The accounting entries of all nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
     books: Vec<NodeInfo>,
     ids: BTreeMap<Arc<str>, NodeId>,
     free: Vec<NodeId>,
-    /// Those that have a Node, by name.
+    /// The entries that have a Node, sorted by name.
     order: Vec<NodeId>,
-    /// Those that are open, by how many pods take room there.
+    /// The nodes that accept any pod, ordered by unfinished pod count.
     loads: BTreeSet<(usize, NodeId)>,
-    /// By [`HOSTNAME`] and by [`ZONE`].
+    /// The domains of [`HOSTNAME`] and [`ZONE`].
     places: [Domains; 2],
-    /// How many pods of each priority take room.
+    /// The number of bound, unfinished pods at each priority.
     priorities: BTreeMap<i32, usize>,
-    /// What the pods of each namespace take that are to stay.
+    /// The requests of each namespace's active bound pods.
     held: BTreeMap<Arc<str>, Usage>,
-    /// The pods that take room and want others kept away, by what they are alike in.
+    /// Bound, unfinished pods with required anti-affinity, by group and spec.
     shunning: BTreeMap<(Arc<PodClass>, Arc<Spec>), Pods>,
 }
 
@@ -100,77 +98,76 @@ impl Nodes {
         self.books.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
 
-    /// The place of a node.
+    /// Looks up a node's ID.
     #[must_use]
     pub fn id(&self, name: &str) -> Option<NodeId> {
         self.ids.get(name).copied()
     }
 
-    /// The book of a node.
+    /// A node's entry by ID.
     #[must_use]
     pub fn book(&self, id: NodeId) -> &NodeInfo {
         &self.books[id.index()]
     }
 
-    /// The book of the node of this name.
+    /// A node's entry by name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&NodeInfo> {
         self.id(name).map(|id| self.book(id))
     }
 
-    /// Those that have a Node, by name.
+    /// The entries that have a Node, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = (NodeId, &NodeInfo)> {
         self.order.iter().map(|id| (*id, self.book(*id)))
     }
 
-    /// How many have a Node.
+    /// The number of entries that have a Node.
     #[must_use]
     pub fn count(&self) -> usize {
         self.order.len()
     }
 
-    /// Those that are open, the one with the fewest pods first.
+    /// The nodes that accept any pod, fewest pods first.
     pub(crate) fn emptiest(&self) -> impl Iterator<Item = NodeId> {
         self.loads.iter().map(|(_, id)| *id)
     }
 
-    /// The zone of a node, if it says one.
+    /// A node's zone, if it is labelled.
     #[must_use]
     pub fn zone(&self, id: NodeId) -> Option<&str> {
         let [_, zones] = &self.places;
         self.book(id).places[1].map(|zone| zones.name(zone))
     }
 
-    /// The hosts and the zones that [`NodeInfo::places`] are of.
+    /// The hostname and zone domains that [`NodeInfo::places`] refers to.
     #[must_use]
     pub fn places(&self) -> &[Domains; 2] {
         &self.places
     }
 
-    /// The priority of the least important pod on any node.
+    /// The lowest priority of any pod on a node.
     pub(crate) fn lowest_priority(&self) -> Option<i32> {
         self.priorities.keys().next().copied()
     }
 
-    /// What a namespace holds of all nodes, without its pods that are ending.
+    /// A namespace's total requests on all nodes, excluding terminating pods.
     pub(crate) fn held_by(&self, namespace: &str) -> Option<&Usage> {
         self.held.get(namespace)
     }
 
-    /// The pods on nodes that want others kept away: those of one likeness and one spec together.
+    /// The bound pods with required anti-affinity, by group and spec.
     pub(crate) fn shunning(
         &self,
     ) -> impl Iterator<Item = (&PodClass, &Spec, impl Iterator<Item = &Arc<Pod>>)> {
         self.shunning.iter().map(|((likeness, spec), pods)| (&**likeness, &**spec, pods.values()))
     }
 
-    /// There is this Node now, or none of this name any more.
+    /// Records an added, changed or deleted (`None`) Node.
     pub(super) fn set(&mut self, name: &str, node: Option<&Arc<Node>>) {
         let id = self.open(name);
         match (self.order.binary_search_by(|id| (*self.book(*id).name).cmp(name)), node) {
@@ -183,7 +180,7 @@ impl Nodes {
         for (key, (domains, place)) in
             [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut book.places))
         {
-            // The old value goes last, so that one that stays keeps its number.
+            // Release the old value last, so that an unchanged value keeps its number.
             let after = node.and_then(|node| label(node, name, key)).map(|it| domains.enter(it));
             if let Some(before) = book.node.as_ref().and_then(|node| label(node, name, key)) {
                 domains.leave(before);
@@ -198,7 +195,7 @@ impl Nodes {
         self.close(id);
     }
 
-    /// A pod is there; gives its node if it has one.
+    /// Adds a pod. Returns its node if it is bound.
     pub(super) fn enter(&mut self, pod: &Arc<Pod>) -> Option<NodeId> {
         if !pod.bound() {
             return None;
@@ -222,7 +219,7 @@ impl Nodes {
         Some(id)
     }
 
-    /// A pod that had entered is gone, or is another now.
+    /// Removes a previously added pod that was deleted or changed.
     pub(super) fn leave(&mut self, pod: &Pod) {
         let Some(id) = self.id(&pod.node) else { return };
         let book = &mut self.books[id.index()];
@@ -264,7 +261,7 @@ impl Nodes {
         id
     }
 
-    /// Gives the place of a node free that nothing speaks of any more.
+    /// Frees an entry that has neither a Node nor pods.
     fn close(&mut self, id: NodeId) {
         let book = &mut self.books[id.index()];
         if book.node.is_none() && book.pods.is_empty() {
@@ -292,7 +289,7 @@ fn images(node: &Node) -> BTreeMap<Box<str>, i64> {
     named.map(|(name, bytes)| (shortest(name).into(), bytes.unwrap_or_default())).collect()
 }
 
-/// An image's name without what goes without saying.
+/// Normalizes an image name by stripping the default registry, namespace and tag.
 fn shortest(image: &str) -> &str {
     let image = image.strip_prefix("docker.io/").unwrap_or(image);
     let image = image.strip_prefix("library/").unwrap_or(image);

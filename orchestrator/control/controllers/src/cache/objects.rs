@@ -1,7 +1,7 @@
-//! All objects, by resource, namespace and name: a look among few resources, then among few namespaces, then among names alone.
+//! Primary object map of the controller cache, nested by resource, namespace and name.
 //!
-//! There may be a million objects, and a plan looks up a dozen of them. Small kinds are found in small maps, whatever there is of
-//! others.
+//! There may be a million objects, and a reconcile looks up about a dozen. Nesting keeps lookups of rare kinds fast regardless of how
+//! numerous other kinds are.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -44,7 +44,7 @@ impl Ord for Name {
 
 type Names = BTreeMap<Name, Object>;
 
-/// See the module. No map in it is empty.
+/// All cached objects. No nested map is empty.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Objects(BTreeMap<GroupResource, BTreeMap<String, Names>>);
 
@@ -83,7 +83,7 @@ impl Objects {
         self.0.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values)
     }
 
-    /// All of a resource, by namespace and name.
+    /// All objects of a resource, by namespace and name.
     pub(super) fn of<'a>(
         &'a self,
         resource: &GroupResource,
@@ -92,7 +92,7 @@ impl Objects {
         namespaces.flat_map(BTreeMap::values)
     }
 
-    /// All of a resource in one namespace, by name.
+    /// All objects of a resource in one namespace, by name.
     pub(super) fn of_in<'a>(
         &'a self,
         resource: &GroupResource,

@@ -1,6 +1,6 @@
-//! Pods that are on no node yet, in lines: those of one likeness and one spec stand behind one another, the oldest first.
+//! Scheduling queues: pending pods with the same group and spec share a queue, oldest first.
 //!
-//! What the scheduler finds out for the first of a line holds for all of it.
+//! The scheduler's result for the first pod of a queue applies to all of it.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -11,36 +11,35 @@ use podium_types::ObjectKey;
 use super::pod_counts::count_out;
 use crate::pod::{Pod, PodClass, Spec, Unschedulable};
 
-/// The pods of a line, each with its place in it: when it was made, and its key.
+/// An iterator over a queue's pods, ordered by creation time and key.
 pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Pod>>;
 
-/// One line.
+/// A queue of equivalent pending pods.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PodQueue {
     pods: BTreeMap<(Timestamp, Arc<ObjectKey>), Arc<Pod>>,
-    /// What its pods have been told, and how many of them.
+    /// The number of pods with each reported scheduling failure.
     told: BTreeMap<Option<Arc<Unschedulable>>, usize>,
 }
 
 impl PodQueue {
-    /// Its pods.
+    /// The pods, oldest first.
     pub fn pods(&self) -> QueuedPod<'_> {
         self.pods.iter()
     }
 
-    /// How many they are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pods.len()
     }
 
-    /// Whether there are none; no line that the world has is empty.
+    /// Always false for a queue in the cache.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()
     }
 
-    /// Whether all of them have been told this, and nothing else, last.
+    /// Whether every pod already reports exactly this scheduling failure.
     #[must_use]
     pub fn knows(&self, refusal: &Unschedulable) -> bool {
         let mut told = self.told.keys();
@@ -48,13 +47,13 @@ impl PodQueue {
     }
 }
 
-/// All lines.
+/// All scheduling queues.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PendingPods {
     lines: BTreeMap<(Arc<PodClass>, Arc<Spec>), PodQueue>,
-    /// How many pods wait, by the name of their scheduler and by [`queue`].
+    /// Pending pod counts by scheduler name and [`queue`].
     pub(super) counts: BTreeMap<(String, usize), usize>,
-    /// How many were made when, of those that wait for nothing but their turn with the cluster's own scheduler.
+    /// Counts, by creation time, of the pods that are only waiting for the default scheduler to try them.
     pub(super) untried: BTreeMap<Timestamp, usize>,
 }
 
@@ -99,7 +98,7 @@ fn waits(pod: &Pod) -> bool {
     pod.active() && !pod.bound()
 }
 
-/// Its scheduler, and whether it may be tried (0), has gates (1), or fits nowhere (2).
+/// A pod's scheduler name and queue: active (0), gated (1) or unschedulable (2).
 fn queue(pod: &Pod) -> (String, usize) {
     let fits_nowhere = pod.refusal.as_ref().is_some_and(|it| it.reason == "Unschedulable");
     (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })

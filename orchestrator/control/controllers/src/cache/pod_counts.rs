@@ -1,7 +1,7 @@
-//! How many pods there are of one likeness, by what they are good for, and where they are.
+//! Incremental pod counts per group (same namespace, controller and labels), by state and by node.
 //!
-//! A workload with 30,000 pods is asked for numbers at each change of one of them; here they are kept, not counted. Invariant: removing
-//! a pod that was inserted leaves a tally as it was.
+//! A workload with 30,000 pods needs its counts at every pod change, so they are maintained rather than recomputed. Invariant: removing a
+//! pod exactly undoes its insertion.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,42 +16,42 @@ use super::nodes::NodeId;
 use crate::pod::{DeletionRank, Pod, PodClass, elapsed};
 use crate::selector::Labels;
 
-/// See the module. Finished pods count nowhere, terminating ones only as such.
+/// The pods and counts of one group. Finished pods are not counted, and terminating pods count only as terminating.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PodCounts {
     /// Neither finished nor terminating.
     pub active: usize,
-    /// Of the active ones, ready.
+    /// Active and ready.
     pub ready: usize,
     /// Terminating, but not finished.
     pub terminating: usize,
-    /// A number that is another whenever a pod has come or gone.
+    /// A hash that changes whenever a pod is added or removed.
     pub fingerprint: u64,
-    /// All of them, finished ones too.
+    /// All pods, including finished ones.
     pods: BTreeMap<DeletionRank, Arc<Pod>>,
-    /// How many active ones are ready since when.
+    /// The number of active ready pods, by the time they became ready.
     ready_since: BTreeMap<Timestamp, usize>,
-    /// How many active ones are on each node.
+    /// The number of active pods on each node.
     nodes: BTreeMap<NodeId, usize>,
 }
 
 impl PodCounts {
-    /// All pods, whatever their phase, those that go first when there are too many at the front.
+    /// All pods in any phase, in scale-down order.
     pub fn pods(&self) -> impl Iterator<Item = &Arc<Pod>> {
         self.pods.values()
     }
 
-    /// The same with their ranks.
+    /// All pods with their scale-down ranks.
     pub(crate) fn ranked(&self) -> impl Iterator<Item = (&DeletionRank, &Arc<Pod>)> {
         self.pods.iter()
     }
 
-    /// How many active pods are on which node.
+    /// The number of active pods on each node.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, usize)> {
         self.nodes.iter().map(|(node, count)| (*node, *count))
     }
 
-    /// How many pods have been ready for so long, and when the next one will have been if it stays ready.
+    /// The number of pods ready for at least `min_ready`, and the time until the next one qualifies.
     #[must_use]
     pub fn available(&self, min_ready: Duration, now: Now) -> (usize, Option<Duration>) {
         let long_ago = SignedDuration::try_from(min_ready).ok();
@@ -65,7 +65,7 @@ impl PodCounts {
         (self.ready - lately.map(|(_, count)| count).sum::<usize>(), next)
     }
 
-    /// Counts a pod in.
+    /// Adds a pod.
     pub(crate) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_add(hash(&pod.metadata.uid));
         self.pods.insert(DeletionRank::of(pod, node), Arc::clone(pod));
@@ -101,7 +101,7 @@ impl PodCounts {
     }
 }
 
-/// FNV-1a: the same on every machine, and nobody gains by two that collide.
+/// FNV-1a: deterministic across machines, and an attacker gains nothing from a collision.
 fn hash(text: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
@@ -119,11 +119,11 @@ pub(super) fn count_out<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
 /// A namespace, and a label with its value.
 type LabelKey = (Arc<str>, String, String);
 
-/// The tallies of all pods.
+/// All pod groups.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PodCountIndex {
     all: BTreeMap<Arc<PodClass>, PodCounts>,
-    /// Which of them have a label.
+    /// The groups, indexed by label.
     marked: BTreeMap<LabelKey, BTreeSet<Arc<PodClass>>>,
 }
 
@@ -139,14 +139,14 @@ impl PodCountIndex {
         tally.insert(pod, node);
     }
 
-    /// Counts a pod out. Its tally stays even if it is empty, until [`PodCountIndex::tidy`]: most pods that go out come in again at once.
+    /// Removes a pod. An empty group is kept until [`PodCountIndex::tidy`], because most removals are updates that reinsert the pod.
     pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
         if let Some(tally) = self.all.get_mut(&pod.likeness) {
             tally.remove(pod, node);
         }
     }
 
-    /// Forgets a likeness if no pod has it.
+    /// Drops a group if it is empty.
     pub(super) fn tidy(&mut self, likeness: &PodClass) {
         if self.all.get(likeness).is_none_or(|tally| !tally.pods.is_empty()) {
             return;
@@ -161,7 +161,7 @@ impl PodCountIndex {
         }
     }
 
-    /// Those of a namespace that have the rarest of these labels; `None` if there is none to ask by.
+    /// The namespace's groups that have the rarest of these labels; `None` if `labels` is empty.
     pub(super) fn marked<'a>(
         &'a self,
         namespace: &str,
@@ -173,7 +173,7 @@ impl PodCountIndex {
         Some(rarest.into_iter().flatten().filter_map(|likeness| self.all.get_key_value(likeness)))
     }
 
-    /// Those of a namespace, from this likeness on.
+    /// The namespace's groups, starting at `first`.
     pub(super) fn from<'a>(
         &'a self,
         first: &PodClass,

@@ -1,4 +1,4 @@
-//! Books after any story are those of a world that was only told its end.
+//! Property test: after any event sequence, the cache's aggregates equal those built from the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -106,7 +106,7 @@ fn other(draw: &mut Generator) -> (ObjectKey, Value) {
     (ObjectKey::new(resource, namespace, name), object)
 }
 
-/// Everything that is counted, by names; numbers of nodes and domains are a matter of history.
+/// Dumps all aggregates by name, since node and domain IDs depend on history.
 fn books(world: &Cache) -> Vec<String> {
     let mut books = Vec::new();
     let nodes = world.nodes();
@@ -137,7 +137,7 @@ fn books(world: &Cache) -> Vec<String> {
     books
 }
 
-/// What is kept so that nobody has to go through all nodes or pods is what is found by going through them.
+/// Checks the incremental aggregates against a full recount.
 fn recount(world: &Cache) {
     let nodes = world.nodes();
     let names: Vec<&str> = nodes.all().map(|(_, book)| &*book.name).collect();
@@ -173,7 +173,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn books_are_a_function_of_the_objects(
+    fn aggregates_depend_only_on_current_objects(
         story in prop::collection::vec((any::<u64>(), 0..10_u8), 1..120),
     ) {
         let mut world = Cache::new();

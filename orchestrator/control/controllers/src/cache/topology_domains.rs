@@ -1,4 +1,4 @@
-//! The values that one label has on the nodes, numbered, so that who spreads pods over them counts in arrays.
+//! Interned topology domains: numbers the values of one node label, so that topology spread can count in arrays.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,20 @@ use std::collections::BTreeMap;
 pub struct Domain(u32);
 
 impl Domain {
-    /// Its place in an array of [`Domains::end`] entries.
+    /// The domain's index in an array of [`Domains::end`] entries.
     #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// See the module. Numbers are given again when no node has their value any more.
+/// The interned values of one label. A number is reused once no node has its value.
 #[derive(Debug, Clone, Default)]
 pub struct Domains {
     numbers: BTreeMap<String, Domain>,
-    /// By number: how many nodes have the value.
+    /// The node count of each domain.
     nodes: Vec<usize>,
-    /// By number; those that are free keep their last one.
+    /// The label value of each domain; freed entries keep their last value.
     names: Vec<String>,
     free: Vec<Domain>,
 }
@@ -32,25 +32,25 @@ impl Domains {
         self.names.len()
     }
 
-    /// How many values there are.
+    /// The number of domains.
     #[must_use]
     pub fn count(&self) -> usize {
         self.numbers.len()
     }
 
-    /// How many nodes have the value of a number.
+    /// The number of nodes in a domain.
     #[must_use]
     pub fn nodes(&self, domain: Domain) -> usize {
         self.nodes[domain.index()]
     }
 
-    /// The value that a number in use stands for.
+    /// The label value of a domain in use.
     #[must_use]
     pub fn name(&self, domain: Domain) -> &str {
         &self.names[domain.index()]
     }
 
-    /// A node has this value from now on.
+    /// Adds a node to the domain with this value.
     pub fn enter(&mut self, value: &str) -> Domain {
         if let Some(domain) = self.numbers.get(value) {
             self.nodes[domain.index()] += 1;
@@ -67,7 +67,7 @@ impl Domains {
         domain
     }
 
-    /// A node has it no more.
+    /// Removes a node from the domain with this value.
     pub fn leave(&mut self, value: &str) {
         let Some(domain) = self.numbers.get(value) else { return };
         let nodes = &mut self.nodes[domain.index()];

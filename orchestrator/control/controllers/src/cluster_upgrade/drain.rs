@@ -1,4 +1,4 @@
-//! What keeps a machine from going down: its pods, their disruption budgets, and volumes of which it has the only copy in sync.
+//! Node drain checks for upgrades: pods, PodDisruptionBudgets, and volumes whose only in-sync replica is on the node.
 
 use podium_types::ObjectKey;
 
@@ -6,18 +6,18 @@ use crate::cache::Cache;
 use crate::disruption::{EvictionBlocker, EvictionBudget};
 use crate::volume_drivers::replicated;
 
-/// The pods that have to leave a machine before it goes down: those that somebody makes anew elsewhere.
+/// The pods to evict before a machine reboots: those that a controller recreates elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DrainState {
-    /// How many are still there.
+    /// The number still on the node.
     pub(super) left: usize,
-    /// Those that may be evicted now, all of them, with their uids.
+    /// Pods that may all be evicted now, with their UIDs.
     pub(super) free: Vec<(ObjectKey, String)>,
-    /// Budgets that let none of theirs go, and volumes whose other copies are catching up, in words.
+    /// Messages for budgets that allow no eviction and for volumes whose other replicas are catching up.
     pub(super) blocked: Vec<String>,
 }
 
-/// Looks at the pods of a node.
+/// Computes the drain state of a node.
 pub(super) fn leaving(world: &Cache, node: &str) -> DrainState {
     let mut leaving = DrainState::default();
     let mut allowance = EvictionBudget::default();
@@ -34,16 +34,20 @@ pub(super) fn leaving(world: &Cache, node: &str) -> DrainState {
             Ok(()) => leaving.free.push(((*pod.key).clone(), pod.metadata.uid.to_string())),
             Err(EvictionBlocker::Later) => {}
             Err(EvictionBlocker::By(budget)) => {
-                leaving.blocked.push(format!("disruption budget {} keeps {name}", budget.name));
+                leaving
+                    .blocked
+                    .push(format!("disruption budget {} blocks eviction of {name}", budget.name));
             }
             Err(EvictionBlocker::BySeveral) => {
-                leaving.blocked.push(format!("several disruption budgets keep {name}"));
+                leaving
+                    .blocked
+                    .push(format!("multiple disruption budgets block eviction of {name}"));
             }
         }
     }
     for claim in replicated::waiting_for(world, node) {
         leaving.left += 1;
-        leaving.blocked.push(format!("the other copies of the claim {claim} are catching up"));
+        leaving.blocked.push(format!("the other replicas of PVC {claim} are catching up"));
     }
     leaving
 }

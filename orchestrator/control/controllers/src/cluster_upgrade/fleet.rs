@@ -1,4 +1,4 @@
-//! The machines, as far as it matters which version they run, and where each is on its way to another.
+//! Per-machine upgrade state: running version, health, cordon and progress towards a release.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, VoterEligibility};
@@ -7,52 +7,52 @@ use crate::cache::Cache;
 use crate::node_health::Liveness;
 use crate::node_lifecycle::{condition, taint};
 
-/// The annotation that says who has cordoned a Node, and what it holds if it was an upgrade.
+/// The annotation that records what cordoned a Node, and its value for an upgrade.
 pub(super) const CORDONED_BY: (&str, &str) = ("podium.dev/cordoned-by", "upgrade");
 
-/// One machine.
+/// The upgrade controller's view of one machine.
 #[derive(Debug, Clone)]
 pub(super) struct Member<'a> {
     pub(super) name: &'a str,
     pub(super) votes: bool,
     pub(super) leads: bool,
-    /// Whether it lives and is Ready.
+    /// Whether the machine is alive and Ready.
     pub(super) serves: bool,
     pub(super) cordon: Cordon,
     pub(super) order: Option<&'a OsOrder>,
     pub(super) status: Option<&'a OsStatus>,
 }
 
-/// Whether new pods are kept from a machine.
+/// A machine's cordon state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cordon {
     No,
-    /// For its upgrade.
+    /// Cordoned by the upgrade controller.
     Ours,
-    /// Somebody has his reasons.
+    /// Cordoned by a user or another controller.
     Theirs,
 }
 
-/// Where a machine is on its way to a release.
+/// A machine's progress towards a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MachinePhase {
-    /// It was told nothing of it.
+    /// The release has not been requested.
     Idle,
-    /// It was told to get it.
+    /// The machine has been instructed to fetch the release.
     Fetching,
-    /// It does not take it.
+    /// The machine rejected the release.
     Refused,
-    /// It has it in its other slot.
+    /// The release is in the inactive slot.
     Staged,
-    /// It was told to boot it, or whatever came before, and has not said how that went.
+    /// The machine was instructed to boot this or a previously requested release and has not reported the result.
     Booting,
-    /// It has tried it, and runs what it ran before.
+    /// The machine tried the release and rolled back.
     FellBack,
-    /// It runs it, and serves.
+    /// The machine runs the release and is healthy.
     There,
 }
 
-/// All machines of the cluster, by name. `leader` is the name of the one that leads.
+/// Returns all machines of the cluster, sorted by name. `leader` is the leader's name.
 pub(super) fn observe<'a>(world: &'a Cache, leader: &str) -> Vec<Member<'a>> {
     let all = world.all::<Machine>();
     let all = all.filter(|(_, machine)| machine.spec.voting != Some(VoterEligibility::Expelled));
@@ -80,18 +80,18 @@ fn look<'a>(
     }
 }
 
-/// Whether a node says that it is ready, and nobody says that it is away. As long as it is said to be, its pods leave it.
+/// Whether a node is Ready and has no unreachable taint. While that taint is present, its pods are evicted.
 pub(super) fn serves(node: &Node) -> bool {
     let is_away = taint::no_execute(node).any(|taint| taint.key == taint::UNREACHABLE);
     condition::is(node, "Ready", "True") && !is_away
 }
 
-/// Who has cordoned a node.
+/// Returns a node's cordon state.
 pub(super) fn cordon(node: &Node) -> Cordon {
     let (annotation, ours) = CORDONED_BY;
     let by = node.metadata.annotations.as_ref().and_then(|all| all.get(annotation));
     match node.spec.as_ref().and_then(|spec| spec.unschedulable) {
-        // Who uncordons it by hand leaves the annotation, which means nothing then.
+        // A manual uncordon leaves a stale annotation behind.
         None | Some(false) => Cordon::No,
         Some(true) if by.is_some_and(|by| by == ours) => Cordon::Ours,
         Some(true) => Cordon::Theirs,
@@ -99,18 +99,18 @@ pub(super) fn cordon(node: &Node) -> Cordon {
 }
 
 impl Member<'_> {
-    /// Whether it runs a release, blessed or not.
+    /// Whether the machine runs the release, marked good or not.
     pub(super) fn runs(&self, release: &OsRelease) -> bool {
         self.status.is_some_and(|status| status.running.holds(release))
     }
 
-    /// Whether it could hand a release on to others.
+    /// Whether the machine has the release in either slot and can serve it to peers.
     pub(super) fn has(&self, release: &OsRelease) -> bool {
         let other = self.status.and_then(|status| status.other.as_ref());
         self.runs(release) || other.is_some_and(|slot| slot.holds(release))
     }
 
-    /// Whether it was told to boot something, and has not said how that went.
+    /// Whether the machine was instructed to boot a release and has not reported the result.
     pub(super) fn boots(&self) -> bool {
         let Some(order) = self.order.filter(|order| order.boot) else { return false };
         let ends = [OsPhase::Running, OsPhase::FellBack, OsPhase::Refused];
@@ -120,7 +120,7 @@ impl Member<'_> {
         !self.status.is_some_and(ended)
     }
 
-    /// Whether the store can count on it: it serves, and neither goes down nor has just come up.
+    /// Whether the machine can be counted on for quorum: it is Ready, and neither rebooting nor just booted.
     pub(super) fn is_steady(&self) -> bool {
         let moves = [OsPhase::Booting, OsPhase::Trying];
         self.serves
@@ -128,7 +128,7 @@ impl Member<'_> {
             && !self.status.is_some_and(|status| moves.contains(&status.phase))
     }
 
-    /// How far it is with a release that it is to have by this generation of the ClusterUpgrade.
+    /// The machine's progress towards the release requested by this ClusterUpgrade generation.
     pub(super) fn place(&self, release: &OsRelease, generation: i64) -> MachinePhase {
         let order = self.order.filter(|order| order.generation == generation);
         if order.is_some() && self.boots() {
@@ -145,7 +145,7 @@ impl Member<'_> {
         match status.map(|status| status.phase) {
             Some(OsPhase::FellBack) => MachinePhase::FellBack,
             Some(OsPhase::Refused) => MachinePhase::Refused,
-            // What it says may be of what it was told before.
+            // The reported phase may refer to an earlier request.
             Some(OsPhase::Staged) if self.has(release) => MachinePhase::Staged,
             _ => MachinePhase::Fetching,
         }

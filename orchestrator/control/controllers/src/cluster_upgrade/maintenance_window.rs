@@ -1,4 +1,4 @@
-//! The hours of a week in which machines may reboot, in UTC.
+//! Weekly maintenance windows for reboots, in UTC.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const WEEK: i64 = 7 * DAY;
 /// The first of January 1970 was a Thursday.
 const FIRST_DAY: i64 = 3;
 
-/// How long it is until the next window opens; zero in one, and where there are none.
+/// The time until the next window opens; zero inside a window or if none is configured.
 #[allow(clippy::arithmetic_side_effects, reason = "a timestamp has at most 39 bits of seconds")]
 pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
     let seconds = wall.as_second() + FIRST_DAY * DAY * 60;
@@ -23,7 +23,7 @@ pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
     Duration::from_secs(u64::try_from(least).unwrap_or_default())
 }
 
-/// The minutes of a week at which a window opens, and for how many it is open.
+/// Each occurrence of a window as `(start minute of the week, length in minutes)`.
 #[allow(clippy::arithmetic_side_effects, reason = "minutes of one week")]
 fn spans(window: &OsWindow) -> impl Iterator<Item = (i64, i64)> {
     let minute = |text: &str| minute_of_day(text).map(i64::from).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What to do next about an upgrade: from the object and the machines as they are, without a memory of what was decided before. So
-//! whoever leads goes on where another has stopped.
+//! Rolling upgrade state machine. Decisions depend only on the current ClusterUpgrade and machines, so a new leader resumes where the
+//! previous one stopped.
 //!
 //! ```text
 //!            order            cordon, evict           order: boot                 uncordon
@@ -10,13 +10,13 @@
 //!
 //! # Rules
 //!
-//! - Which version the machines go back to is written down before any of them moves, and that they go back, before any does.
-//! - One machine goes first: one that has the image, else a worker, else a voter. No other is told anything until that one serves, and
-//!   for as long as a channel's versions have to wait. The leader is the last of all.
-//! - No more machines are cordoned for this, or down, than `maxUnavailable` says, and a voter only if all other voters serve.
-//! - Nothing is cordoned while a disruption budget lets none of its pods go.
-//! - Once all machines have had the version, one that comes later and falls back takes no other with it.
-//! - What was told to boot is left alone until it has said how that went.
+//! - The rollback version is persisted before any machine upgrades, and the decision to roll back before any machine rolls back.
+//! - One canary goes first: a machine that has the image, else a worker, else a voter. The others wait until the canary is healthy and the
+//!   channel's soak period has passed. The leader goes last.
+//! - At most `maxUnavailable` machines are cordoned for the upgrade or down, and a voter only if all other voters are healthy.
+//! - A machine is not cordoned while a PodDisruptionBudget blocks eviction of its pods.
+//! - After the upgrade has completed, a late machine that rolls back does not trigger a cluster-wide rollback.
+//! - A machine instructed to boot is left alone until it reports the result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,28 +32,28 @@ use super::{maintenance_window, progress};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
 
-/// How soon it is looked again whether a machine's pods may leave it. Their budgets are heard of at once; that a pod has gone for
-/// another reason is not.
+/// Recheck interval for a blocked drain. Budget changes trigger a reconcile immediately, but a pod that disappears for another reason does
+/// not.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Looks up what keeps one machine, when its turn has come.
+/// Lazily computes the drain state of one machine.
 pub(super) type Lookup<'a> = dyn Fn(&str) -> DrainState + 'a;
 
-/// What is to be done now.
+/// The actions of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Decision {
-    /// What machines are to have, by their names.
+    /// Desired OS versions, by machine name.
     pub(super) orders: Vec<(String, OsOrder)>,
     pub(super) cordon: Vec<String>,
     pub(super) uncordon: Vec<String>,
     /// Pods, with their uids.
     pub(super) evict: Vec<(ObjectKey, String)>,
     pub(super) status: ClusterUpgradeStatus,
-    /// When to look again if nothing happens.
+    /// The requeue delay.
     pub(super) wake: Option<Duration>,
 }
 
-/// See the module.
+/// Decides the next actions of an upgrade.
 pub(super) fn next(
     members: &[Member<'_>],
     upgrade: &ClusterUpgrade,
@@ -81,7 +81,7 @@ pub(super) fn next(
         return Decision { status: progress::begun(status, now), ..Decision::default() };
     }
     let fell = |member: &&Member<'_>| member.place(&wanted, generation) == MachinePhase::FellBack;
-    // One that comes later and fails is its own trouble: the version has proven itself.
+    // A failure after the upgrade has completed affects only that machine: the version is known to work.
     if known.failed.is_none()
         && !progress::says(&known, progress::DONE)
         && let Some(member) = members.iter().find(fell)
@@ -99,7 +99,7 @@ pub(super) fn next(
     };
     let Some(goal) = goal else {
         let mut status = known;
-        status.waits_for = vec!["it is not known what the machines ran before".to_owned()];
+        status.waits_for = vec!["cannot roll back: the previous version is unknown".to_owned()];
         return Decision { uncordon: left_behind(members), status, ..Decision::default() };
     };
     let line = line(members, &goal, &wanted, (generation, returns));
@@ -107,13 +107,13 @@ pub(super) fn next(
     course.decide(known)
 }
 
-/// Machines that are cordoned for an upgrade that does not go on.
+/// Machines still cordoned for an upgrade that has stopped.
 pub(super) fn left_behind(members: &[Member<'_>]) -> Vec<String> {
     let left = |member: &&Member<'_>| member.cordon == Cordon::Ours && member.is_steady();
     members.iter().filter(left).map(|member| member.name.to_owned()).collect()
 }
 
-/// The release that most of some machines run and have blessed.
+/// The most common release that the selected machines run and have marked good.
 fn most_run(members: &[Member<'_>], some: impl Fn(&Member<'_>) -> bool) -> Option<OsRelease> {
     let mut runs = BTreeMap::new();
     for member in members.iter().filter(|member| some(member)) {
@@ -123,22 +123,22 @@ fn most_run(members: &[Member<'_>], some: impl Fn(&Member<'_>) -> bool) -> Optio
         }
     }
     let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;
-    // Who was told to run it knows where it is to be had, and by whom it is signed.
+    // An earlier request for this release has its image source and signer.
     let orders = members.iter().filter_map(|member| member.order);
     let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);
     let plain = || OsImage { digest: digest.clone(), ..OsImage::default() };
     Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(plain) })
 }
 
-/// A machine, and where it is on its way to the goal.
+/// A machine and its progress towards the target release.
 pub(super) struct UpgradingMachine<'a> {
     pub(super) member: &'a Member<'a>,
     pub(super) place: MachinePhase,
-    /// Whether it is still to get there.
+    /// Whether the machine still has to move to the target release.
     pub(super) is_due: bool,
 }
 
-/// All machines, in the order in which their turns come.
+/// Returns all machines in upgrade order.
 fn line<'a>(
     members: &'a [Member<'a>],
     goal: &OsRelease,
@@ -147,7 +147,7 @@ fn line<'a>(
 ) -> Vec<UpgradingMachine<'a>> {
     let traveller = |member: &'a Member<'a>| {
         let place = member.place(goal, generation);
-        // Only those return that have left.
+        // Only machines that have upgraded roll back.
         let is_due = if returns { member.runs(wanted) } else { place != MachinePhase::There };
         UpgradingMachine { member, place, is_due: is_due || place == MachinePhase::Booting }
     };
@@ -156,7 +156,7 @@ fn line<'a>(
     line
 }
 
-/// An upgrade that is under way, or a way back.
+/// An upgrade or rollback in progress.
 pub(super) struct Rollout<'a> {
     pub(super) upgrade: &'a ClusterUpgrade,
     pub(super) generation: i64,
@@ -167,11 +167,11 @@ pub(super) struct Rollout<'a> {
     leaving: &'a Lookup<'a>,
 }
 
-/// Who may begin.
+/// The machines that may start upgrading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextMachines<'a> {
     Everybody,
-    /// The first, alone.
+    /// Only the canary.
     Of(&'a str),
     Nobody,
 }
@@ -182,7 +182,7 @@ impl NextMachines<'_> {
     }
 }
 
-/// What a decision waits for, in words, and how long at most.
+/// Messages for the conditions that block progress, and the requeue delay.
 #[derive(Default)]
 struct WaitReasons {
     reasons: Vec<String>,
@@ -229,7 +229,7 @@ impl Rollout<'_> {
         decision
     }
 
-    /// Whose turn it is to begin.
+    /// Determines which machines may start upgrading.
     fn turn(&self, status: &ClusterUpgradeStatus, waits: &mut WaitReasons) -> NextMachines<'_> {
         let is_proof = |it: &UpgradingMachine<'_>| match it.place {
             MachinePhase::There => true,
@@ -245,7 +245,7 @@ impl Rollout<'_> {
             if left.is_zero() {
                 return NextMachines::Everybody;
             }
-            let since = "the others wait until the first machine has run it for long enough";
+            let since = "waiting until the first machine has run the new version for long enough";
             waits.add(since.to_owned(), Some(left));
             return NextMachines::Nobody;
         }
@@ -266,7 +266,7 @@ impl Rollout<'_> {
         first.map_or(NextMachines::Nobody, |first| NextMachines::Of(first.member.name))
     }
 
-    /// For how long others still wait for the first machine. Only for new versions that the cluster looks for by itself.
+    /// The canary's remaining soak time. Applies only to newer versions from a release channel.
     fn probation(&self, status: &ClusterUpgradeStatus) -> Duration {
         let spec = &self.upgrade.spec;
         let Some(channel) = spec.channel.as_ref().filter(|_| spec.applies() && !self.returns)
@@ -281,14 +281,14 @@ impl Rollout<'_> {
         span.saturating_sub(since.unwrap_or_default())
     }
 
-    /// Tells machines to get the image. Each that has it hands it on to one other at a time.
+    /// Instructs machines to fetch the image. Each machine that has it serves one peer at a time.
     fn order(&self, turn: NextMachines<'_>, is_refused: bool, decision: &mut Decision) {
         let serving = || self.line.iter().filter(|it| it.member.serves);
         let have = serving().filter(|it| it.member.has(&self.goal)).count();
         let mut fetch = serving().filter(|it| it.place == MachinePhase::Fetching).count();
         for it in serving().filter(|it| it.is_due) {
             let begins = it.place == MachinePhase::Idle && turn.is_of(it.member) && !is_refused;
-            // Who would not go down is to be ready until it can.
+            // A machine that declined to reboot keeps the release staged until it can.
             let stays =
                 it.place == MachinePhase::Refused && it.member.order.is_some_and(|it| it.boot);
             if begins && (it.member.has(&self.goal) || fetch < have.max(1)) {
@@ -305,7 +305,7 @@ impl Rollout<'_> {
         (member.name.to_owned(), OsOrder { version, image, boot, generation: self.generation })
     }
 
-    /// Goes on with machines that are cordoned already, as many as may be away. Gives how many more may be.
+    /// Continues draining cordoned machines within `maxUnavailable`. Returns how many more may become unavailable.
     fn go_on<'a>(
         &'a self,
         turn: NextMachines<'_>,
@@ -320,7 +320,7 @@ impl Rollout<'_> {
             |it: &&UpgradingMachine<'_>| it.member.cordon == Cordon::Ours && it.member.serves;
         let drains = |it: &&UpgradingMachine<'_>| it.is_due && it.place == MachinePhase::Staged;
         for it in self.line.iter().filter(ours).filter(drains) {
-            // One that was off for a while may find that another has gone in its place.
+            // Another machine may have taken the slot of one that was down for a while.
             if room > 0 && turn.is_of(it.member) {
                 room -= 1;
                 keep.push(it.member.name);
@@ -332,7 +332,7 @@ impl Rollout<'_> {
         room.saturating_sub(back - keep.len())
     }
 
-    /// Takes further machines down.
+    /// Cordons further machines.
     fn take_down(
         &self,
         turn: NextMachines<'_>,
@@ -352,7 +352,7 @@ impl Rollout<'_> {
         let opens =
             windows.map(|all| maintenance_window::opens_in(all, self.now.wall)).unwrap_or_default();
         if !opens.is_zero() {
-            return waits.add("machines may not reboot at this time".to_owned(), Some(opens));
+            return waits.add("waiting for the next reboot window".to_owned(), Some(opens));
         }
         let mut taken: Vec<&str> = Vec::new();
         for it in next {
@@ -360,7 +360,7 @@ impl Rollout<'_> {
                 return;
             }
             let name = it.member.name;
-            // One that has begun as the first and leads since then goes on: all others wait for it.
+            // A canary that has since become the leader continues, because all others wait for it.
             if it.member.leads && turn == NextMachines::Everybody && self.others_are_due() {
                 continue;
             }
@@ -384,7 +384,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Has the pods of a machine leave it and, when they have, the machine boot.
+    /// Evicts a machine's pods, then instructs it to boot the release.
     fn drain(&self, member: &Member<'_>, decision: &mut Decision, waits: &mut WaitReasons) {
         let DrainState { left, free, blocked } = (self.leaving)(member.name);
         if left > 0 {
@@ -400,13 +400,13 @@ impl Rollout<'_> {
         }
     }
 
-    /// Whether machines that do not lead are still to get there, and could.
+    /// Whether any healthy machine other than the leader still has to upgrade.
     fn others_are_due(&self) -> bool {
         let is_due = |it: &UpgradingMachine<'_>| it.is_due && it.place != MachinePhase::FellBack;
         self.line.iter().any(|it| is_due(it) && it.member.serves && !it.member.leads)
     }
 
-    /// Whether the store can do without a machine. Who is about to go down, `taken` or cordoned, does not serve.
+    /// Checks that quorum tolerates a machine's reboot. Machines in `taken` or cordoned count as unavailable.
     fn spare(&self, member: &Member<'_>, taken: &[&str]) -> Result<(), String> {
         if planted_bugs::active(Bug::TakeTwoVoters) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! How far an upgrade is, for people and their tools: the object's status.
+//! ClusterUpgrade status and conditions.
 
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use podium_types::kinds::podium::cluster_upgrade::ClusterUpgradeStatus;
@@ -7,16 +7,16 @@ use podium_types::{Now, OsRelease};
 use super::fleet::{Cordon, MachinePhase, Member};
 use super::planner::{Rollout, UpgradingMachine};
 
-/// Something is still to be done.
+/// Condition type: the upgrade has work left.
 pub(super) const PROGRESSING: &str = "Progressing";
-/// All machines that served had the version. It stays so when others come.
+/// Condition type: all healthy machines reached the version. It stays true when more machines appear.
 pub(super) const DONE: &str = "Done";
-/// It did not work on a machine, and all have returned, or do.
+/// Condition type: the upgrade failed on a machine, and the cluster is rolling back or has rolled back.
 const FAILED: &str = "Failed";
-/// As many lines as people read.
+/// The maximum number of wait reasons in the status, for readability.
 const MOST_REASONS: usize = 10;
 
-/// Why a machine does not take an image.
+/// Describes why a machine rejected an image.
 pub(super) fn refusal(member: &Member<'_>) -> String {
     let refusals = member.status.map(|status| &status.refusals).into_iter().flatten();
     let refusals: Vec<String> =
@@ -24,7 +24,7 @@ pub(super) fn refusal(member: &Member<'_>) -> String {
     format!("{} refuses it: {}", member.name, refusals.join("; "))
 }
 
-/// The status of an upgrade that has just been asked for: what is known of the one before it holds no more.
+/// Resets the conditions for a newly requested upgrade.
 pub(super) fn begun(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
     let reason = ("Asked", "");
     set(&mut status, PROGRESSING, true, reason, now);
@@ -46,7 +46,7 @@ fn failure(status: &ClusterUpgradeStatus) -> String {
     failed.map(|it| format!("{}: {}", it.machine, it.reason)).unwrap_or_default()
 }
 
-/// The status as it is now; `reasons` are what keeps it from going on.
+/// Computes the current status. `reasons` describes what blocks progress.
 pub(super) fn report(
     course: &Rollout<'_>,
     mut status: ClusterUpgradeStatus,
@@ -88,7 +88,7 @@ pub(super) fn report(
     status
 }
 
-/// What a machine is at.
+/// Describes a machine's current upgrade step.
 fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
     let (name, message) = (it.member.name, it.member.status.map(|status| &status.message));
     Some(match it.place {
@@ -96,7 +96,7 @@ fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
         MachinePhase::Booting => format!("{name} boots {version}"),
         MachinePhase::Staged if it.member.cordon == Cordon::Ours => format!("pods leave {name}"),
         MachinePhase::FellBack => format!(
-            "{name} fell back from {version} ({}): write the object anew to have it try again",
+            "{name} fell back from {version} ({}): update the ClusterUpgrade to retry",
             message.map_or("", String::as_str)
         ),
         MachinePhase::Idle | MachinePhase::Refused | MachinePhase::Staged | MachinePhase::There => {
@@ -105,7 +105,7 @@ fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
     })
 }
 
-/// Whether a status says this.
+/// Whether the condition of type `kind` is true.
 pub(super) fn says(status: &ClusterUpgradeStatus, kind: &str) -> bool {
     status.conditions.iter().any(|it| it.type_ == kind && it.status == "True")
 }

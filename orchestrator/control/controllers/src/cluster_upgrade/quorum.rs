@@ -1,10 +1,10 @@
-//! Whether the store can do without a voter for as long as that takes to boot.
+//! Quorum check before a voter reboots.
 
-/// Whether a machine may go down. `voters` are all who vote, and whether each serves. Whoever does not vote can always be spared; a
-/// voter only if all others serve, so that one may still fail while it is away.
+/// Checks whether a machine may go down. `voters` lists every voter and whether it is healthy. A non-voter always may; a voter only if all
+/// other voters are healthy, which leaves a margin for a failure while it is down.
 ///
 /// # Errors
-/// Who is missing, in words that follow "quorum: ".
+/// Names the unavailable voters, in text that follows "quorum: ".
 pub fn can_spare(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
     if voters.iter().all(|(voter, _)| voter != name) {
         return Ok(());
@@ -23,7 +23,7 @@ mod tests {
     use super::can_spare;
 
     #[test]
-    fn voter_is_spared_only_if_all_others_serve() {
+    fn voter_may_reboot_only_if_all_other_voters_are_healthy() {
         let voters = |serving: [bool; 3]| -> Vec<(String, bool)> {
             ["n1", "n2", "n3"].map(str::to_owned).into_iter().zip(serving).collect()
         };

@@ -1,4 +1,4 @@
-//! Whole upgrades, by machines that do what they are told.
+//! Tests of complete upgrades against fake machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::fleet::{Cordon, Member};
 use super::planner::{Decision, next};
 use super::progress::{DONE, says};
 
-/// What a machine makes of another version.
+/// A fake machine's reaction to a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UpgradeOutcome {
     Serves,
@@ -38,7 +38,7 @@ struct Cluster {
     upgrade: ClusterUpgrade,
     leader: &'static str,
     now: Now,
-    /// Who has gone down, in order.
+    /// The machines that rebooted, in order.
     booted: Vec<&'static str>,
 }
 
@@ -66,7 +66,7 @@ impl Machine {
         }
     }
 
-    /// Does one thing of what it was told. Gives whether there was one.
+    /// Performs one upgrade step. Returns whether there was one.
     fn work(&mut self) -> bool {
         let Some(order) = self.order.clone() else { return false };
         let wanted = slot(&order.version);
@@ -102,7 +102,7 @@ impl Machine {
 }
 
 impl Cluster {
-    /// Three voters, of which n1 leads, and the worker n4; all run 0.1.0 and are to run 0.2.0.
+    /// Creates three voters, led by n1, and worker n4. All run 0.1.0, and the target is 0.2.0.
     fn new() -> Self {
         let names = [("n1", true), ("n2", true), ("n3", true), ("n4", false)];
         let machines = names.into_iter().map(|(name, votes)| (name, Machine::new(votes)));
@@ -118,7 +118,7 @@ impl Cluster {
         cluster
     }
 
-    /// An administrator changes the object.
+    /// Edits the ClusterUpgrade spec.
     fn ask(&mut self, change: impl FnOnce(&mut ClusterUpgradeSpec)) {
         change(&mut self.upgrade.spec);
         let generation = self.upgrade.metadata.generation.unwrap_or_default();
@@ -153,7 +153,7 @@ fn want(spec: &mut ClusterUpgradeSpec, version: &str) {
 }
 
 impl Cluster {
-    /// Carries a decision out. Gives whether there was anything in it.
+    /// Applies a decision. Returns whether it changed anything.
     fn apply(&mut self, decision: Decision) -> bool {
         let Decision { orders, cordon, uncordon, evict, status, .. } = decision;
         let idle = [orders.len(), cordon.len(), uncordon.len(), evict.len()] == [0; 4];
@@ -164,7 +164,7 @@ impl Cluster {
         for (names, to) in [(cordon, Cordon::Ours), (uncordon, Cordon::No)] {
             names.iter().for_each(|name| self.machine(name).cordon = to);
         }
-        // Here a pod's namespace is the machine that it is on.
+        // These tests store a pod's machine name in its namespace.
         for (pod, _) in evict {
             let leaving = &mut self.machine(&pod.namespace).leaving;
             leaving.free.retain(|(free, _)| *free != pod);
@@ -180,7 +180,7 @@ impl Cluster {
         down.map(|(name, _)| *name).collect()
     }
 
-    /// Goes on until there is nothing to do, and judges each step.
+    /// Runs until idle, checking invariants at each step.
     fn run(&mut self) {
         for _ in 0..200 {
             let decision = self.decide();
@@ -203,7 +203,7 @@ impl Cluster {
         panic!("it does not end: {:?}", self.upgrade.status);
     }
 
-    /// Which versions run, by machine.
+    /// The running version of each machine.
     fn versions(&self) -> Vec<&str> {
         self.machines.values().map(|it| it.status.running.version.as_str()).collect()
     }
@@ -222,7 +222,7 @@ impl Cluster {
 }
 
 #[test]
-fn worker_goes_first_and_the_leader_last() {
+fn worker_upgrades_first_and_leader_last() {
     let mut cluster = Cluster::new();
     cluster.run();
     assert_eq!(cluster.booted, ["n4", "n2", "n3", "n1"]);
@@ -234,7 +234,7 @@ fn worker_goes_first_and_the_leader_last() {
 }
 
 #[test]
-fn first_machine_goes_on_when_it_comes_to_lead() {
+fn canary_continues_after_becoming_leader() {
     let mut cluster = Cluster::new();
     cluster.machines.remove("n4");
     while cluster.machine("n2").status.phase != OsPhase::Staged {
@@ -249,7 +249,7 @@ fn first_machine_goes_on_when_it_comes_to_lead() {
 }
 
 #[test]
-fn machine_that_has_the_image_goes_before_a_worker() {
+fn machine_with_image_upgrades_before_worker() {
     let mut cluster = Cluster::new();
     cluster.machine("n3").status.other = Some(slot("0.2.0"));
     cluster.run();
@@ -297,7 +297,7 @@ fn returning_canary_waits_while_its_replacement_boots() {
 }
 
 #[test]
-fn all_return_when_the_third_machine_falls_back() {
+fn cluster_rolls_back_when_third_machine_fails() {
     let mut cluster = Cluster::new();
     cluster.machine("n3").fate = UpgradeOutcome::FallsBack;
     cluster.run();
@@ -311,7 +311,7 @@ fn all_return_when_the_third_machine_falls_back() {
 }
 
 #[test]
-fn refusal_stops_the_upgrade_where_it_is() {
+fn rejected_image_halts_upgrade() {
     let mut cluster = Cluster::new();
     cluster.machine("n2").fate = UpgradeOutcome::Refuses;
     cluster.run();
@@ -322,7 +322,7 @@ fn refusal_stops_the_upgrade_where_it_is() {
 }
 
 #[test]
-fn what_keeps_pods_is_named_before_anything_is_cordoned() {
+fn blocked_drain_is_reported_before_cordoning() {
     let mut cluster = Cluster::new();
     let blocked = vec!["disruption budget web keeps web-1".to_owned()];
     cluster.machine("n4").leaving = DrainState { left: 1, free: Vec::new(), blocked };
@@ -337,7 +337,7 @@ fn what_keeps_pods_is_named_before_anything_is_cordoned() {
 }
 
 #[test]
-fn no_voter_goes_while_another_is_away() {
+fn voter_does_not_reboot_while_another_is_down() {
     let mut cluster = Cluster::new();
     cluster.machine("n3").serves = false;
     cluster.run();
@@ -349,7 +349,7 @@ fn no_voter_goes_while_another_is_away() {
 }
 
 #[test]
-fn somebody_elses_cordon_stays() {
+fn manual_cordon_is_preserved() {
     let mut cluster = Cluster::new();
     cluster.machine("n2").cordon = Cordon::Theirs;
     cluster.run();
@@ -358,7 +358,7 @@ fn somebody_elses_cordon_stays() {
 }
 
 #[test]
-fn version_of_a_channel_proves_itself_on_the_first_machine() {
+fn channel_version_soaks_on_canary() {
     let mut cluster = Cluster::new();
     cluster.ask(|spec| spec.channel = Some(OsChannel::default()));
     cluster.run();
@@ -373,7 +373,7 @@ fn version_of_a_channel_proves_itself_on_the_first_machine() {
 }
 
 #[test]
-fn what_is_only_staged_boots_nothing() {
+fn stage_only_upgrade_reboots_no_machine() {
     let mut cluster = Cluster::new();
     cluster.ask(|spec| spec.apply = Some(false));
     cluster.run();
@@ -386,13 +386,14 @@ fn what_is_only_staged_boots_nothing() {
 }
 
 #[test]
-fn machine_that_comes_late_and_fails_takes_no_other_with_it() {
+fn late_machine_failure_does_not_roll_back_cluster() {
     let mut cluster = Cluster::new();
     cluster.run();
     let late = Machine { fate: UpgradeOutcome::FallsBack, ..Machine::new(false) };
     cluster.machines.insert("n5", late);
     cluster.run();
     assert_eq!(cluster.versions(), ["0.2.0", "0.2.0", "0.2.0", "0.2.0", "0.1.0"]);
-    let why = "n5 fell back from 0.2.0 (the API does not answer): write the object anew to have it try again";
+    let why =
+        "n5 fell back from 0.2.0 (the API does not answer): update the ClusterUpgrade to retry";
     assert_eq!(cluster.waits(), [why]);
 }

@@ -1,7 +1,7 @@
-//! Which times a CronJob has served: all up to `status.lastScheduleTime`, but for the gaps that an annotation names.
+//! CronJob schedule history: every time up to `status.lastScheduleTime` counts as run, except for the gaps in an annotation.
 //!
-//! A clock that is a year ahead for a moment leaves a last time that is a year ahead. The gap before it lets the CronJob go on when the
-//! clock is right again. Whatever is forgotten of the gaps counts as served, so nothing is ever run twice.
+//! A clock that briefly jumps a year ahead leaves a last schedule time in the future. The gap before it lets the CronJob resume once the
+//! clock is corrected. Discarded gaps count as run, so no time runs twice.
 
 use jiff::Timestamp;
 use podium_types::Step;
@@ -14,13 +14,13 @@ use serde_json::json;
 use crate::object::Object;
 use crate::workload::status;
 
-/// `FROM/TO,FROM/TO`: between these times, nothing has run.
+/// Annotation `FROM/TO,FROM/TO`: the intervals in which nothing has run.
 const GAPS: &str = "podium.dev/not-run-between";
-/// Where the diary begins, if a clock has shown a time before the CronJob was made.
+/// Annotation with the start of the history, set if the clock has read earlier than the CronJob's creation time.
 const SINCE: &str = "podium.dev/scheduled-since";
-/// The last time for which it was too late, so that this is said once.
+/// Annotation with the last missed schedule time, so that each miss is reported once.
 const MISSED: &str = "podium.dev/last-missed";
-/// Each is an outage, a pause or a jump of the clock. The one that was written longest ago is forgotten first.
+/// Maximum number of gaps (outages, suspensions or clock jumps). The earliest recorded is discarded first.
 const MOST_GAPS: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl ScheduleHistory {
         time <= self.last.unwrap_or(self.created) && self.gap_around(time).is_none()
     }
 
-    /// The time that is to be served now. A gap counts only while the clock is in it.
+    /// The scheduled time to run now. A gap applies only while the clock is inside it.
     pub(super) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let time = schedule.latest(now)?;
         let is_behind = self.gap_around(time).is_some_and(|place| self.gaps[place].1 <= now);
@@ -75,7 +75,7 @@ impl ScheduleHistory {
         self.open(left);
     }
 
-    /// A CronJob that was made by a clock that was ahead does not wait for that time.
+    /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait for it.
     pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
         let since = self.since.unwrap_or(self.created);
         let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };
@@ -88,12 +88,12 @@ impl ScheduleHistory {
         self.gaps.drain(..self.gaps.len().saturating_sub(MOST_GAPS));
     }
 
-    /// It is too late for this time. Says whether that is news.
+    /// Records a missed time. Returns whether it was not already recorded.
     pub(super) fn miss(&mut self, time: Timestamp) -> bool {
         self.missed.replace(time) != Some(time)
     }
 
-    /// The one step that stores the diary with this status, if the CronJob has others.
+    /// Returns a single step that writes the history and this status, if either has changed.
     pub(super) fn write(
         &self,
         object: &Object,

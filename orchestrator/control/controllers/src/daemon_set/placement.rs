@@ -1,4 +1,4 @@
-//! Which nodes are to have a pod of a DaemonSet, and how a pod is tied to its node.
+//! DaemonSet pod placement: node eligibility, default tolerations and the node affinity that pins each pod.
 
 use podium_types::k8s::api::apps::v1::DaemonSet;
 use podium_types::k8s::api::core::v1::Node;
@@ -12,19 +12,19 @@ use crate::pod::{Pod, Spec};
 use crate::scheduler::filter::tolerated;
 use crate::scheduler::node_affinity;
 
-/// What a node is to a set.
+/// A node's eligibility for a DaemonSet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum NodeEligibility {
-    /// It is to have no pod.
+    /// The node must not run a pod.
     #[default]
     None,
-    /// It keeps the pod that it has, and gets none.
+    /// The node keeps an existing pod but gets no new one.
     Tolerated,
-    /// It is to have one.
+    /// The node should run a pod.
     Wanted,
 }
 
-/// The template of a set, with what all daemons bear.
+/// A DaemonSet's pod template with the default tolerations added.
 pub(super) struct Placement<'a> {
     pub(super) template: Value,
     spec: Spec,
@@ -35,7 +35,7 @@ pub(super) struct Placement<'a> {
 impl<'a> Placement<'a> {
     pub(super) fn of(set: &'a DaemonSet) -> Option<Self> {
         let mut template = json!(set.spec.template);
-        // A daemon belongs to its machine, however that is.
+        // A daemon pod stays on its node whatever the node's condition.
         let staying = [taint::NOT_READY, taint::UNREACHABLE].map(|key| (key, NO_EXECUTE));
         let coming = taint::PRESSURES
             .map(|(_, key)| key)
@@ -78,7 +78,7 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// The node that a pod is on, or was made for.
+/// The node that a pod is bound or pinned to.
 pub(super) fn node_of(pod: &Pod) -> Option<&str> {
     if pod.bound() {
         return Some(&pod.node);

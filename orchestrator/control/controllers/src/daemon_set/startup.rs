@@ -1,4 +1,5 @@
-//! Opens a new node to all pods when those of DaemonSets serve on it. The API has made it with a taint that only they bear.
+//! Node startup controller: removes a new node's startup taint once its DaemonSet pods are ready. The API server adds the taint at
+//! creation, and only DaemonSet pods tolerate it.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use crate::pod::{Pod, rest_of};
 
 const COMPONENT: &str = "node-startup-controller";
 
-/// Enough to pull large images. After that one broken DaemonSet, of whatever tenant, keeps the machine from nobody.
+/// Long enough to pull large images. The timeout keeps any tenant's broken DaemonSet from blocking the node.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// See the module. Its keys are Nodes.
+/// The node startup controller, keyed by Node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NodeStartup;
 
@@ -47,7 +48,7 @@ impl Controller for NodeStartup {
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, node)) = world.whole::<Node>(key) else { return Plan::nothing() };
-        // While it takes no daemons, nobody knows which it will have.
+        // The node's set of DaemonSet pods is unknown while it accepts none.
         if !has(node, STARTING) || has(node, taint::NOT_READY) || has(node, taint::UNREACHABLE) {
             return Plan::nothing();
         }
@@ -60,7 +61,7 @@ impl Controller for NodeStartup {
             (Some(_), Some(rest)) => plan.wake(rest),
             (Some(ObjectKey { namespace, name, .. }), None) => {
                 let message = format!(
-                    "Open to all pods, though that of DaemonSet {namespace}/{name} is not ready"
+                    "Removed the startup taint after a timeout: the pod of DaemonSet {namespace}/{name} is not ready"
                 );
                 plan.push_told(
                     open,
@@ -76,7 +77,7 @@ fn has(node: &Node, key: &str) -> bool {
     taint::all(node).any(|taint| taint.key == key)
 }
 
-/// A DaemonSet that is to serve on a node and does not.
+/// Returns a DaemonSet that should have a ready pod on the node but does not.
 fn awaited<'a>(world: &'a Cache, name: &str, node: &Node) -> Option<&'a ObjectKey> {
     let is_late = |set: &DaemonSet| {
         let serves =

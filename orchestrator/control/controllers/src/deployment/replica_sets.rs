@@ -1,4 +1,4 @@
-//! The ReplicaSets of one plan: as they are, and as they shall be.
+//! Current and desired state of a Deployment's ReplicaSets during one reconcile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,37 +18,37 @@ use crate::workload::counts::Counts;
 #[derive(Debug, Clone)]
 pub(super) struct PlannedReplicaSet {
     pub(super) key: ObjectKey,
-    /// As it is; `None` if this plan creates it.
+    /// The current object; `None` if this plan creates it.
     pub(super) before: Option<Arc<ReplicaSet>>,
-    /// `spec.replicas` as it shall be.
+    /// The desired `spec.replicas`.
     pub(super) replicas: i32,
-    /// All annotations as they shall be.
+    /// The complete desired annotations.
     pub(super) annotations: Labels,
-    /// The pods it has.
+    /// The current pod counts.
     pub(super) pods: Counts,
 }
 
 /// The ReplicaSets of a Deployment.
 #[derive(Debug, Clone)]
 pub(super) struct ReplicaSets {
-    /// The one that matches the template.
+    /// The ReplicaSet that matches the template.
     pub(super) new: Option<PlannedReplicaSet>,
-    /// The others, oldest first.
+    /// The other ReplicaSets, oldest first.
     pub(super) old: Vec<PlannedReplicaSet>,
 }
 
 impl PlannedReplicaSet {
-    /// The pods that it has or will have, whichever is more: those that take up room.
+    /// The pods that count against the surge limit: the larger of actual and desired.
     pub(super) fn room(&self) -> i32 {
         self.replicas.max(self.pods.active)
     }
 
-    /// The pods that serve and that will still be there once it has the replicas it shall have (it deletes others first).
+    /// The available pods that remain after scaling to the desired replicas (unavailable pods are deleted first).
     pub(super) fn available(&self) -> i32 {
         self.pods.available.min(self.replicas)
     }
 
-    /// The step that makes it what it shall be, if it is not.
+    /// The step that creates or updates the ReplicaSet, if one is needed.
     pub(super) fn step(
         &self,
         owner: &Object,
@@ -70,7 +70,7 @@ impl PlannedReplicaSet {
             spec.insert("replicas".to_owned(), json!(self.replicas));
         }
         let is_new = revision::matches(before, deployment);
-        // None is the same as zero, and a server keeps which of them was there.
+        // Unset is equivalent to zero, but the API server preserves the difference.
         let min_ready = deployment.spec.min_ready_seconds.unwrap_or_default();
         if is_new && before.spec.min_ready_seconds.unwrap_or_default() != min_ready {
             spec.insert("minReadySeconds".to_owned(), json!(min_ready));
@@ -131,7 +131,7 @@ impl ReplicaSets {
         sets
     }
 
-    /// The new one first, then the old ones from the oldest.
+    /// The new ReplicaSet, then the old ones, oldest first.
     pub(super) fn all(&self) -> impl Iterator<Item = &PlannedReplicaSet> {
         self.new.iter().chain(&self.old)
     }

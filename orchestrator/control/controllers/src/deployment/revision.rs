@@ -1,7 +1,7 @@
-//! The ReplicaSet of a template: which one it is, what it is called, and which revision it has.
+//! Deployment revisions: matches a template to its ReplicaSet, and assigns ReplicaSet names and revision numbers.
 //!
-//! A revision is a number that grows with every change of the template. Going back to an earlier template takes that
-//! template's old ReplicaSet and gives it the next number; its earlier numbers stay in its history.
+//! The revision increases with every template change. A rollback reuses the template's old ReplicaSet and gives it the next revision; its
+//! earlier revisions stay in its history annotation.
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::k8s::api::core::v1::PodTemplateSpec;
@@ -17,13 +17,13 @@ use crate::selector::Labels;
 use crate::workload::counts::Counts;
 use crate::workload::ownership::reference_to;
 
-/// The revision of a ReplicaSet, and of the Deployment that it is the new one of.
+/// The revision annotation of a ReplicaSet. A Deployment carries that of its new ReplicaSet.
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// The revisions that a ReplicaSet had before, separated by commas.
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// The label that keeps the pods of one template apart from those of another.
 const HASH: &str = "pod-template-hash";
-/// Annotations of a Deployment that are its own business.
+/// Deployment annotations that are not copied to ReplicaSets.
 const NOT_COPIED: [&str; 7] = [
     super::rollback::SERVED,
     crate::reloader::SEEN,
@@ -33,10 +33,10 @@ const NOT_COPIED: [&str; 7] = [
     "deployment.kubernetes.io/desired-replicas",
     "deployment.kubernetes.io/max-replicas",
 ];
-/// How many letters of the hash are used. Kubernetes has as many at most.
+/// The number of hash characters used, which is the maximum in Kubernetes.
 const HASH_LENGTH: usize = 10;
 
-/// Whether a ReplicaSet makes the pods that the Deployment asks for.
+/// Whether a ReplicaSet's template matches the Deployment's.
 pub(super) fn matches(set: &ReplicaSet, deployment: &Deployment) -> bool {
     let wanted = &deployment.spec.template;
     set.spec.template.as_ref().is_some_and(|template| {
@@ -44,7 +44,7 @@ pub(super) fn matches(set: &ReplicaSet, deployment: &Deployment) -> bool {
     })
 }
 
-/// A template's metadata without the label that tells it from others, and without what says nothing.
+/// A template's metadata without the hash label, the creation timestamp and empty maps.
 pub(super) fn bare_metadata(template: &PodTemplateSpec) -> ObjectMeta {
     let mut metadata = template.metadata.clone().unwrap_or_default();
     metadata.creation_timestamp = None;
@@ -74,8 +74,8 @@ pub(super) fn sync(deployment: &Deployment, sets: &mut ReplicaSets) {
     }
 }
 
-/// Adds the ReplicaSet that the template still lacks, with no replicas yet. If another object has its name, the name is made
-/// with the next collision count; gives that count if it changed.
+/// Adds the missing ReplicaSet for the template, with zero replicas. A name collision increments the collision count, which is returned if
+/// it changed.
 pub(super) fn create(
     world: &Cache,
     deployment: &Deployment,
@@ -129,8 +129,7 @@ pub(super) fn object(
     }))
 }
 
-/// Old ReplicaSets beyond the history that the user wants to keep, lowest revision first, with their uids. One that still has
-/// pods, or shall have some, stays.
+/// Old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first, with their UIDs. Excludes those with actual or desired pods.
 pub(super) fn surplus(deployment: &Deployment, sets: &ReplicaSets) -> Vec<(ObjectKey, String)> {
     let keep = deployment.spec.revision_history_limit.unwrap_or(10);
     let keep = usize::try_from(keep).unwrap_or_default();

@@ -1,10 +1,10 @@
-//! A Deployment that asks for it goes back by itself when a new version misses its deadline.
+//! Opt-in automatic rollback of a Deployment whose rollout exceeds its progress deadline.
 //!
-//! When a rollout is complete, its ConfigMaps are copied and its ReplicaSet is marked as one that has served. When one times out, the
-//! Deployment gets the template that served last. Where a ConfigMap has changed since, that template names the copy; the user's objects
-//! are never written, and Secrets never copied. If that does not come up either, it stays: there is nothing better to go to.
+//! When a rollout completes, its ConfigMaps are copied and its ReplicaSet is marked known-good. When one times out, the Deployment gets the
+//! last known-good template, which references the copy of any ConfigMap that has changed since. The user's ConfigMaps are never modified,
+//! and Secrets are never copied. If the rollback also fails, the Deployment stays on it.
 //!
-//! Copies belong to the Deployment, cannot be changed, are named by their content, and go with the last ReplicaSet that needs them.
+//! Copies are owned by the Deployment, immutable, named by content hash, and deleted with the last ReplicaSet that needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,20 +26,20 @@ use crate::workload::annotation;
 use crate::workload::ownership::{Owner, reference_to};
 
 const COMPONENT: &str = "deployment-fallback";
-/// On a ReplicaSet: [`LastGoodRevision`], as JSON.
+/// ReplicaSet annotation that holds [`LastGoodRevision`] as JSON.
 pub(super) const SERVED: &str = "podium.dev/served";
-/// The label of copies.
+/// The label on ConfigMap copies.
 const COPY: &str = "podium.dev/copy-for-fallback";
 
-/// See the module.
+/// The automatic rollback controller.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RollbackController;
 
 #[derive(Serialize, Deserialize)]
 struct LastGoodRevision {
-    /// As which revision of the Deployment.
+    /// The Deployment revision whose rollout completed.
     revision: i64,
-    /// The names of ConfigMaps, and of their copies.
+    /// Maps each ConfigMap's name to the name of its copy.
     copies: BTreeMap<String, String>,
 }
 
@@ -75,7 +75,9 @@ impl Controller for RollbackController {
         verb: Verb,
         message: &str,
     ) -> Option<EventRecord> {
-        let message = format!("This version cannot be gone back to: {message}");
+        let message = format!(
+            "Failed to copy a ConfigMap, so this revision cannot be a rollback target: {message}"
+        );
         let object = world.object(key).filter(|_| verb == Verb::Create)?;
         Some(object.notice(COMPONENT, Severity::Warning, "FailedCopy", message))
     }
@@ -115,7 +117,7 @@ struct RollbackSync<'a> {
 }
 
 impl RollbackSync<'_> {
-    /// First the copies, and when they are there the mark.
+    /// Creates the ConfigMap copies and, once they exist, marks the ReplicaSet known-good.
     fn remember(&self, set: &PlannedReplicaSet) -> Option<Plan> {
         let mut served = LastGoodRevision {
             revision: revision::number(&set.annotations),
@@ -162,7 +164,7 @@ impl RollbackSync<'_> {
         object["spec"]["template"] = template;
         podium_types::object::set_metadata(&mut object, "managedFields", None);
         let message = format!(
-            "The rollout has missed its deadline: going back to revision {}",
+            "The rollout exceeded its progress deadline: rolling back to revision {}",
             served.revision
         );
         let mut plan = Plan::nothing();
@@ -173,7 +175,7 @@ impl RollbackSync<'_> {
         Some(plan)
     }
 
-    /// Deletes the copies that nobody needs.
+    /// Deletes unreferenced ConfigMap copies.
     fn tidy(&self, sets: &ReplicaSets) -> Plan {
         let kept = sets
             .all()

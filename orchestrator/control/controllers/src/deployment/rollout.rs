@@ -1,4 +1,4 @@
-//! How many replicas each ReplicaSet shall have: the arithmetic of a rollout, on [`ReplicaSets`] alone.
+//! Rollout arithmetic (`maxSurge`, `maxUnavailable`, proportional scaling): computes each ReplicaSet's replicas from [`ReplicaSets`] alone.
 
 use podium_types::k8s::api::apps::v1::Deployment;
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
@@ -7,9 +7,9 @@ use super::replica_sets::{PlannedReplicaSet, ReplicaSets};
 use crate::planted_bugs::{self, Bug};
 use crate::selector::Labels;
 
-/// What `spec.replicas` was when a ReplicaSet was last scaled.
+/// Annotation with the Deployment's `spec.replicas` when the ReplicaSet was last scaled.
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// The most pods there might have been then.
+/// Annotation with `spec.replicas + maxSurge` when the ReplicaSet was last scaled.
 const MAX: &str = "deployment.kubernetes.io/max-replicas";
 
 /// The bounds of a rollout, as numbers of pods.
@@ -17,17 +17,17 @@ const MAX: &str = "deployment.kubernetes.io/max-replicas";
 pub(super) struct Limits {
     /// `spec.replicas`.
     pub(super) desired: i32,
-    /// More pods than desired that there may be.
+    /// `maxSurge`, in pods.
     pub(super) surge: i32,
-    /// Fewer available pods than desired that there may be.
+    /// `maxUnavailable`, in pods.
     pub(super) unavailable: i32,
-    /// Whether the old pods go before the new ones come.
+    /// Whether the strategy is `Recreate`.
     pub(super) recreate: bool,
 }
 
 impl Limits {
-    /// Percentages are of `spec.replicas`: the surge rounded up, the unavailable rounded down; both zero would never move, and
-    /// count as one unavailable.
+    /// Resolves percentages against `spec.replicas`, rounding the surge up and unavailability down. If both are zero, one pod may be
+    /// unavailable so that the rollout can progress.
     pub(super) fn of(deployment: &Deployment) -> Self {
         let desired = deployment.spec.replicas.unwrap_or(1).max(0);
         let strategy = deployment.spec.strategy.as_ref();
@@ -46,17 +46,17 @@ impl Limits {
         Self { desired, surge, unavailable: unavailable.min(desired), recreate }
     }
 
-    /// The most pods there may be.
+    /// The maximum number of pods.
     pub(super) fn most(&self) -> i32 {
         self.desired.saturating_add(self.surge)
     }
 
-    /// The fewest available pods there may be.
+    /// The minimum number of available pods.
     pub(super) fn least_available(&self) -> i32 {
         self.desired.saturating_sub(self.unavailable)
     }
 
-    /// Notes on a ReplicaSet under which size of the Deployment it got its own.
+    /// Records the Deployment's desired and maximum replicas in a ReplicaSet's annotations.
     pub(super) fn annotate(&self, annotations: &mut Labels) {
         annotations.insert(DESIRED.to_owned(), self.desired.to_string());
         annotations.insert(MAX.to_owned(), self.most().to_string());
@@ -74,15 +74,14 @@ fn scaled_value(value: &IntOrString, of: i32, hundredth: impl Fn(i64) -> i64) ->
     i32::try_from(number.max(0)).unwrap_or(i32::MAX)
 }
 
-/// Whether the Deployment got another size since its ReplicaSets got theirs.
+/// Whether the Deployment was resized since its ReplicaSets were last scaled.
 pub(super) fn scaled(sets: &ReplicaSets, limits: &Limits) -> bool {
     let noted = |set: &PlannedReplicaSet| set.annotations.get(DESIRED)?.parse::<i32>().ok();
     let mut running = sets.all().filter(|set| set.replicas > 0);
     running.any(|set| noted(set).is_some_and(|noted| noted != limits.desired))
 }
 
-/// Gives the Deployment's size to its ReplicaSets without moving the rollout on: all of it to the only one that runs, or to
-/// each its share.
+/// Applies the Deployment's size without advancing the rollout: entirely to a single active ReplicaSet, otherwise proportionally.
 pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
     let running = sets.all().filter(|set| set.replicas > 0).count();
     if running <= 1 {
@@ -98,7 +97,7 @@ pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
     }
 }
 
-/// The ReplicaSet that runs; the new one if none does, or the newest.
+/// Scales the active ReplicaSet or, if there is none, the new or newest one.
 fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
     let others = sets.sum(PlannedReplicaSet::room);
     let newest_old = sets.old.last().map(|set| set.key.clone());
@@ -114,7 +113,7 @@ fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
     }
 }
 
-/// Whether the new ReplicaSet alone does what the Deployment asks for.
+/// Whether the new ReplicaSet alone satisfies the Deployment.
 fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
     sets.new.as_ref().is_some_and(|new| {
         let noted = new.annotations.get(DESIRED).and_then(|noted| noted.parse::<i32>().ok());
@@ -124,8 +123,8 @@ fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
     })
 }
 
-/// Kubernetes' proportional scaling: each running ReplicaSet grows or shrinks in the ratio of the largest sizes allowed now
-/// and before, larger ones first; what rounding leaves goes to the first.
+/// Kubernetes' proportional scaling: scales each active ReplicaSet, largest first, by the ratio of the new to the old maximum size. The
+/// rounding remainder goes to the first.
 fn share_out(sets: &mut ReplicaSets, limits: &Limits) {
     let allowed = if limits.desired > 0 { limits.most() } else { 0 };
     let wanted = sets.sum(|set| set.replicas);
@@ -170,8 +169,8 @@ fn share(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
     i32::try_from(size).unwrap_or(i32::MAX).saturating_sub(set.replicas)
 }
 
-/// Recreate: the old ones to nothing; the new one to its size once no old pod is left, and none can come any more: a set that
-/// asks for pods makes up for those that somebody deleted.
+/// Recreate strategy: scales the old ReplicaSets to zero, then scales up the new one. Old pods must be gone and old desired replicas zero,
+/// since a ReplicaSet would otherwise replace deleted pods.
 pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
     let old_ended = sets.old_pods() == 0 && sets.old.iter().all(|set| set.replicas == 0);
     sets.old.iter_mut().for_each(|set| set.replicas = 0);
@@ -182,14 +181,14 @@ pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
     }
 }
 
-/// Rolling update: one move up and one move down, each safe by itself.
+/// Rolling update: one scale-up and one scale-down, each safe on its own.
 pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
     let room = limits.most().saturating_sub(sets.sum(PlannedReplicaSet::room));
     let Some(new) = &mut sets.new else { return };
     if new.replicas >= limits.desired || planted_bugs::active(Bug::ExceedSurge) {
         new.replicas = limits.desired;
     } else {
-        // Growing up to what it has already takes no room.
+        // Scaling up to the existing pod count uses no surge budget.
         let free = new.pods.active.saturating_sub(new.replicas).max(0);
         let grow =
             room.max(0).saturating_add(free).min(limits.desired.saturating_sub(new.replicas));
@@ -202,7 +201,7 @@ pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
     drop_available(sets, limits);
 }
 
-/// Old pods that do not serve go first: nobody misses them, and they may be why the rollout is stuck.
+/// Removes unavailable old pods first: that costs no availability, and they may be blocking the rollout.
 fn drop_unavailable(old: &mut [PlannedReplicaSet], mut removable: i32) {
     for set in old {
         let drop = set.replicas.saturating_sub(set.available()).min(removable).max(0);

@@ -19,7 +19,7 @@ const COMPLETE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 
-/// Whether all pods there are come from the template as it is now, and serve.
+/// Whether all pods are up to date and available.
 pub(super) fn complete(deployment: &Deployment, sets: &ReplicaSets) -> bool {
     let desired = deployment.spec.replicas.unwrap_or(1);
     let updated = sets.new.as_ref().map_or(0, |new| new.pods.active);
@@ -65,7 +65,7 @@ pub(super) fn report(
     }
 }
 
-/// Whether somebody waits for this status: `kubectl rollout status` for the generation, for the end and for what stops it.
+/// Whether `kubectl rollout status` waits for this change: a new generation, completion, or a changed condition.
 fn is_news(deployment: &Deployment, before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
     let desired = Some(deployment.spec.replicas.unwrap_or(1)).filter(|desired| *desired > 0);
     let complete = |status: &DeploymentStatus| {
@@ -130,7 +130,7 @@ fn pause(status: &mut DeploymentStatus, now: Now) {
     }
 }
 
-/// `None` where the user wants no deadline.
+/// The progress deadline, or `None` if it is disabled.
 fn deadline(deployment: &Deployment) -> Option<Duration> {
     let seconds = deployment.spec.progress_deadline_seconds.unwrap_or(600);
     (seconds != i32::MAX).then(|| Duration::from_secs(u64::try_from(seconds).unwrap_or_default()))
@@ -145,7 +145,7 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
-    /// Sets the condition `Progressing`. Gives the time until the deadline if the rollout is under way.
+    /// Sets the `Progressing` condition. Returns the time until the deadline if the rollout is in progress.
     fn judge(&self, status: &mut DeploymentStatus) -> Option<Duration> {
         self.begin(status);
         let current = find(status, PROGRESSING).cloned();
@@ -170,7 +170,7 @@ impl Progress<'_> {
         self.expire(status)
     }
 
-    /// A rollout that begins, is found under way, or is resumed starts the clock.
+    /// Starts the deadline timer when a rollout is created, discovered or resumed.
     fn begin(&self, status: &mut DeploymentStatus) {
         let Some(new) = &self.sets.new else { return };
         let name = &new.key.name;

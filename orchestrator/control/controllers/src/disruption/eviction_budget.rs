@@ -1,4 +1,4 @@
-//! Which pods may be evicted together. It is reckoned as the API does when it is asked to evict a pod, which has the last word.
+//! PodDisruptionBudget accounting for a batch of evictions. Mirrors the Eviction API, which makes the final decision.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use crate::cache::Cache;
 use crate::pod::{Phase, Pod};
 use crate::selector;
 
-/// What one plan has taken of each budget.
+/// The disruptions that one plan has consumed from each budget.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EvictionBudget<'a>(BTreeMap<&'a ObjectKey, i32>);
 
-/// Why a pod stays.
+/// The reason why a pod cannot be evicted.
 pub(crate) enum EvictionBlocker<'a> {
-    /// Others of its budget go first.
+    /// Other pods in this plan have used up the budget.
     Later,
-    /// This budget spares none.
+    /// This budget allows no disruption.
     By(&'a ObjectKey),
-    /// It has several budgets, and the API evicts no such pod.
+    /// The pod matches several budgets, which the Eviction API rejects.
     BySeveral,
 }
 
@@ -40,7 +40,7 @@ impl<'a> EvictionBudget<'a> {
     }
 }
 
-/// What the eviction of a pod is charged to.
+/// The budget that a pod's eviction is charged to.
 enum Budget<'a> {
     None,
     Some { key: &'a ObjectKey, allowed: i32 },
@@ -48,7 +48,7 @@ enum Budget<'a> {
 }
 
 fn budget<'a>(world: &'a Cache, pod: &Pod) -> Budget<'a> {
-    // It is missed by nobody.
+    // Evicting a pod that is not running causes no disruption.
     if pod.phase != Phase::Running {
         return Budget::None;
     }

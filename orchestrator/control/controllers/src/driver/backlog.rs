@@ -1,7 +1,7 @@
-//! How far the controllers are behind, and how users get to know.
+//! Controller backlog measurement and overload reporting.
 //!
-//! Work that waits is keys in the queue, and pods that the scheduler has not tried yet. When much of it has waited for long, the leader
-//! notes that in its Lease, where `podium why` finds it on any voter, and warns once by an Event. Neither goes through the queue.
+//! The backlog consists of queued keys and pods that the scheduler has not tried yet. When it is large and old, the leader annotates its
+//! Lease, which `podium why` can read on any voter, and emits one Warning Event. Both writes bypass the queue.
 
 use std::time::Duration;
 
@@ -16,28 +16,28 @@ use crate::pod::elapsed;
 use crate::workload::annotation;
 use crate::{leader_lease, scheduler};
 
-/// Less than so much is no overload, however long it has waited: somebody else keeps it, or nobody has led.
+/// A smaller backlog is not overload, however old: it is blocked elsewhere, or there was no leader.
 const MUCH: usize = 100;
-/// Who is so far behind says nothing of what goes well: an Event costs about what the work does that it tells of.
+/// The lag at which Normal Events are dropped. An Event costs about as much as the work that it reports.
 const TACITURN: Duration = Duration::from_secs(2);
-/// From so far behind on users are told, and as often. A burst that is over sooner is no news.
+/// The lag at which overload is reported, and the reporting interval. Shorter bursts are ignored.
 const NOTEWORTHY: Duration = Duration::from_secs(5);
 
-/// What waits for the leader.
+/// The leader's pending work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// Keys that wait for their turn to be planned.
+    /// The number of queued keys.
     pub keys: usize,
-    /// Pods of our schedulers that are on no node: those that may be tried, that have gates, and that fit nowhere.
+    /// Unscheduled pods of the built-in schedulers: active, gated and unschedulable.
     pub pods: [usize; 3],
-    /// For how long the oldest key or untried pod has waited.
+    /// The wait time of the oldest key or untried pod.
     pub behind: Duration,
-    /// How many Events were not recorded in this term, to save their work.
+    /// The number of Events dropped in this term to shed load.
     pub untold: u64,
 }
 
 impl Backlog {
-    /// As it is now. This costs the same however much waits.
+    /// Measures the backlog at a cost independent of its size.
     pub(super) fn of(world: &Cache, queue: &WorkQueue, untold: u64, now: Now) -> Self {
         let untried = world.oldest_untried().map(|created| elapsed(created, now));
         let behind = untried.unwrap_or_default().max(queue.longest_wait());
@@ -48,28 +48,28 @@ impl Backlog {
         self.behind >= span && self.keys + self.pods[0] >= MUCH
     }
 
-    /// Whether only warnings are worth their work.
+    /// Whether only Warning Events should be recorded.
     pub(super) fn is_pressing(&self) -> bool {
         self.is_behind_by(TACITURN)
     }
 }
 
-/// Keeps the note in the Lease true.
+/// Maintains the overload annotation on the leader's Lease.
 #[derive(Debug, Default)]
 pub(super) struct BacklogPublisher {
-    /// When it may be written again.
+    /// The earliest time of the next write.
     next: Duration,
-    /// Whether there was one at the last look.
+    /// Whether the annotation was present at the last check.
     is_noted: bool,
 }
 
 impl BacklogPublisher {
-    /// When to look again whatever happens: a note has to go, also when nothing happens any more.
+    /// The time of the next check. The annotation must be cleared even if the cluster goes idle.
     pub(super) fn next_look(&self) -> Option<Duration> {
         self.is_noted.then_some(self.next)
     }
 
-    /// What to write now.
+    /// Returns the writes that are due.
     pub(super) fn look(&mut self, world: &Cache, backlog: &Backlog, now: Now) -> Vec<Step> {
         let key = leader_lease::key();
         let lease = world.whole::<Lease>(&key);
@@ -84,13 +84,14 @@ impl BacklogPublisher {
         let note = is_behind.then(|| {
             let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
             format!(
-                "by {seconds} s; {keys} objects wait to be looked at, and {pods} pods for a node"
+                "by {seconds} s; {keys} objects wait to be reconciled, and {pods} pods for a node"
             )
         });
         let patch = json!({"metadata": {"annotations": {BEHIND: note}}});
         let mut steps = vec![Step::Patch { key, subresource: None, patch }];
         if is_behind && !self.is_noted {
-            let message = "More is asked than the leader can do; `podium why controllers` says how far it is behind";
+            let message =
+                "The controllers are overloaded; run `podium why controllers` to see the backlog";
             let notice =
                 object.notice("leader", Severity::Warning, "Overloaded", message.to_owned());
             steps.push(record(world, &notice, now));

@@ -1,4 +1,4 @@
-//! The driver against controllers made for the purpose.
+//! Driver tests with stub controllers.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::plan::Plan;
 mod overload;
 mod panics;
 
-/// Wants each node's annotation `count` one higher, as long as it is below 3. All nodes are one family.
+/// A stub controller that patches each node below revision 100. All nodes are one family.
 struct Counter;
 
 impl Controller for Counter {
@@ -79,10 +79,10 @@ fn refused() -> Vec<CallResult> {
 }
 
 #[test]
-fn key_is_not_planned_again_before_its_own_write_has_come_back() {
+fn key_is_not_replanned_until_own_write_is_observed() {
     let mut driver = driver();
     let run = observe(&mut driver, vec![node("a", 1)], 1)[0];
-    // Asked for again while it runs, and the write is at 7.
+    // The key is enqueued again while running; its write is at revision 7.
     assert!(observe(&mut driver, vec![node("a", 3)], 3).is_empty());
     let actions = driver.step(now(0), Input::Finished { run, results: done(7) });
     assert_eq!(runs(&actions), [], "the world is at 3");
@@ -91,7 +91,7 @@ fn key_is_not_planned_again_before_its_own_write_has_come_back() {
 }
 
 #[test]
-fn revision_counts_only_when_all_its_events_are_in() {
+fn barrier_waits_for_all_events_of_a_revision() {
     let mut driver = driver();
     let run = observe(&mut driver, vec![node("a", 1)], 1)[0];
     driver.step(now(0), Input::Finished { run, results: done(7) });
@@ -100,7 +100,7 @@ fn revision_counts_only_when_all_its_events_are_in() {
 }
 
 #[test]
-fn family_is_planned_one_key_at_a_time_in_the_order_asked() {
+fn family_keys_run_one_at_a_time_in_fifo_order() {
     let mut driver = driver();
     let first = observe(&mut driver, vec![node("a", 1), node("b", 2), node("c", 3)], 3);
     assert_eq!(first.len(), 1);
@@ -118,7 +118,7 @@ fn family_is_planned_one_key_at_a_time_in_the_order_asked() {
 }
 
 #[test]
-fn refused_key_waits_longer_each_time_and_events_do_not_hurry_it() {
+fn rejected_key_backs_off_regardless_of_events() {
     let mut driver = driver();
     let mut run = observe(&mut driver, vec![node("a", 1)], 1)[0];
     let mut at = 0;
@@ -135,7 +135,7 @@ fn refused_key_waits_longer_each_time_and_events_do_not_hurry_it() {
 }
 
 #[test]
-fn delay_is_bounded_and_forgotten_after_success() {
+fn backoff_is_capped_and_reset_on_success() {
     let mut driver = driver();
     let mut run = observe(&mut driver, vec![node("a", 1)], 1)[0];
     let mut at = 0;
@@ -167,7 +167,7 @@ fn unknown_outcome_is_fenced_before_the_key_is_planned_again() {
 }
 
 #[test]
-fn answer_to_nothing_changes_nothing() {
+fn response_to_unknown_run_is_ignored() {
     let mut driver = driver();
     let results = done(5);
     assert_eq!(driver.step(now(0), Input::Finished { run: RunId(77), results }), []);
@@ -186,7 +186,7 @@ fn key_is_planned_again_at_its_wake_time_without_any_event() {
 }
 
 #[test]
-fn snapshot_counts_as_new() {
+fn snapshot_objects_are_enqueued_as_new() {
     let mut world = Cache::new();
     world.apply(&node("a", 4));
     world.complete(4);
@@ -194,7 +194,7 @@ fn snapshot_counts_as_new() {
     assert_eq!(runs(&driver.step(now(0), Input::Woken)).len(), 1);
 }
 
-/// Creates a node `b` and tells of it.
+/// A stub controller that makes one write with an Event.
 struct EventEmitter;
 
 impl Controller for EventEmitter {
@@ -230,7 +230,7 @@ fn event_is_reported_after_its_step_is_done_and_only_then() {
     }
 }
 
-/// Wants something done to each node below revision 100, and is in no hurry.
+/// A stub controller with a deferrable plan for each node below revision 100.
 struct RequeueController;
 
 impl Controller for RequeueController {
@@ -253,7 +253,7 @@ impl Controller for RequeueController {
 }
 
 #[test]
-fn what_may_wait_is_done_once_for_all_that_comes_meanwhile() {
+fn deferred_plan_coalesces_changes() {
     let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     for (revision, millis) in (1..).zip([0, 200, 499]) {
         let events = vec![node("a", revision)];
@@ -269,7 +269,7 @@ fn what_may_wait_is_done_once_for_all_that_comes_meanwhile() {
 }
 
 #[test]
-fn what_may_wait_and_is_no_longer_wanted_is_not_done() {
+fn obsolete_deferred_plan_is_dropped() {
     let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     observe(&mut driver, vec![node("a", 1)], 1);
     observe(&mut driver, vec![node("a", 100)], 100);
@@ -278,7 +278,7 @@ fn what_may_wait_and_is_no_longer_wanted_is_not_done() {
 }
 
 #[test]
-fn flood_of_keys_is_planned_in_steps_with_room_for_others_between() {
+fn large_queue_is_processed_in_bounded_steps() {
     let nodes = |from: usize| (from..5_000).map(|index| node(&format!("n{index}"), 100));
     let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     let events = nodes(0).collect();

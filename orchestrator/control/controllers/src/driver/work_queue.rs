@@ -1,34 +1,33 @@
-//! Which key is planned next: a queue with delays, back-off and barriers, as a state machine without a clock.
+//! Controller work queue (the counterpart of client-go's workqueue) with delays, backoff and write barriers, as a clockless state machine.
 //!
 //! ```text
-//!           ask, wake                start                    done
+//!           add, timer               start                    done
 //!   idle ──────────────► queued ──────────────► running ──────────────► idle
-//!                        ▲ ▲  │ family is busy or  │ │ failed, or asked meanwhile
-//!                        │ │  ▼ world is behind    │ ▼
+//!                        ▲ ▲  │ family is busy or  │ │ failed, or added meanwhile
+//!                        │ │  ▼ cache is behind    │ ▼
 //!                        │ parked                  │ delayed / queued
 //!                        │                         ▼
-//!                        └───── ask, wake ─────── put off: what it wants may wait
+//!                        └───── add, timer ────── deferred
 //! ```
 //!
-//! Keys are planned in the order in which they were asked for, except that a parked key lets others pass. A key that is
-//! asked for while it runs is queued again when it ends; one that is asked for while it backs off waits that out, and so does one that
-//! rests. Only in a long queue do urgent keys go before the others; among themselves they keep their order too.
+//! Keys run in FIFO order, except that a parked key lets others pass. A key added while running is requeued when it finishes; one added
+//! during a backoff or cooldown waits that out. Urgent keys go first only in a long queue, and keep their relative order.
 //!
-//! Every call costs as much as it changes, however many keys and families there are.
+//! The cost of each operation is proportional to what it changes, not to the number of keys and families.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use podium_types::ObjectKey;
 
-/// The first delay after a failure: a conflict is over as soon as the watch has delivered what it was about.
+/// The initial backoff. A conflict resolves as soon as the watch delivers the conflicting write.
 const FIRST_DELAY: Duration = Duration::from_millis(5);
-/// The longest delay: a refusal that lasts (a quota, an admission rule) is looked at again about once a minute.
+/// The maximum backoff: a persistent rejection (quota, admission) is retried about once a minute.
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
-/// A queue is long from so many keys on: more than one step of the driver plans.
+/// The queue length at which urgent keys go first: more than the driver reconciles in one step.
 const LONG: usize = 512;
-/// Added to the place of each key that does not go before the others.
+/// Added to the queue position of every non-urgent key.
 const BEHIND_URGENT: u64 = 1 << 63;
 
 /// One key of one controller.
@@ -36,24 +35,23 @@ const BEHIND_URGENT: u64 = 1 << 63;
 pub struct TaskKey {
     /// Index of the controller.
     pub controller: usize,
-    /// The key.
     pub key: ObjectKey,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum State {
-    /// Nothing asked for it; its timer may.
+    /// Not queued, although a timer may be set.
     #[default]
     Idle,
-    /// In `queued` at this place.
+    /// In `queued` at this position.
     Queued { place: u64 },
-    /// In the parked set of a family; goes back to its place.
+    /// In a family's parked set; returns to this position later.
     Parked { place: u64 },
     /// Being planned and applied.
     Running { family: ObjectKey, asked: bool },
-    /// Backing off, or resting; its timer ends that.
+    /// In backoff or cooldown until its timer fires.
     Delayed,
-    /// There is something to do that may wait; its timer ends that, and whatever asks for it.
+    /// Has deferred work; requeued by its timer or by a change.
     PutOff,
 }
 
@@ -62,21 +60,21 @@ struct Task {
     state: State,
     failures: u32,
     timer: Option<Duration>,
-    /// Since when it has put something off.
+    /// The time at which the task first deferred its work.
     put_off_at: Option<Duration>,
-    /// When it was last queued.
+    /// The time at which the task was last queued.
     queued_at: Duration,
 }
 
 #[derive(Debug, Clone, Default)]
 struct ControllerTasks {
     running: bool,
-    /// The world has to have reached this revision before the next plan.
+    /// The revision that the cache must reach before the next plan.
     barrier: u64,
     parked: BTreeSet<TaskKey>,
 }
 
-/// The keys that wait, run and sleep.
+/// The work queue of all controllers.
 #[derive(Debug, Clone, Default)]
 pub struct WorkQueue {
     tasks: BTreeMap<TaskKey, Task>,
@@ -84,28 +82,28 @@ pub struct WorkQueue {
     timers: BTreeSet<(Duration, TaskKey)>,
     /// Only families that run or wait for their barrier.
     families: BTreeMap<ObjectKey, ControllerTasks>,
-    /// Those that wait, by their barrier.
+    /// Waiting families, ordered by barrier revision.
     barriers: BTreeSet<(u64, ObjectKey)>,
     last_place: u64,
-    /// How many tasks are not [`State::Idle`].
+    /// The number of tasks that are not [`State::Idle`].
     restless: usize,
-    /// What the world has reached.
+    /// The cache's revision.
     revision: u64,
     /// The controllers whose keys are urgent.
     urgent: BTreeSet<usize>,
-    /// Keys that are not to be planned before this time; few.
+    /// The end times of active cooldowns; normally few.
     rests: BTreeMap<TaskKey, Duration>,
-    /// The time, as it was last told.
+    /// The time last set by the caller.
     now: Duration,
 }
 
 impl WorkQueue {
-    /// One in which the keys of these controllers are urgent.
+    /// Creates a queue in which these controllers' keys are urgent.
     pub fn with_urgent(controllers: impl IntoIterator<Item = usize>) -> Self {
         Self { urgent: controllers.into_iter().collect(), ..Self::default() }
     }
 
-    /// It is this time: what is asked for from now on has waited since. So has what was before anybody said the time.
+    /// Sets the current time, from which newly queued keys' waits are measured. The first call also stamps keys already queued.
     pub fn set_time(&mut self, now: Duration) {
         if self.now.is_zero() && !now.is_zero() {
             self.tasks.values_mut().for_each(|task| task.queued_at = now);
@@ -114,18 +112,18 @@ impl WorkQueue {
         self.rests.retain(|_, until| *until > now);
     }
 
-    /// The key is not planned again for so long, whatever asks for it.
+    /// Starts a cooldown: the key is not reconciled for `span`, even if enqueued.
     pub fn rest(&mut self, task: &TaskKey, span: Duration) {
         self.rests.insert(task.clone(), self.now.saturating_add(span));
     }
 
-    /// How many keys wait for nothing but their turn.
+    /// The number of keys that are ready to run.
     #[must_use]
     pub fn queued(&self) -> usize {
         self.queued.len()
     }
 
-    /// For how long the oldest of them has.
+    /// The wait time of the oldest queued key.
     #[must_use]
     pub fn longest_wait(&self) -> Duration {
         let firsts = [0, BEHIND_URGENT].map(|from| self.queued.range(from..).next());
@@ -133,7 +131,7 @@ impl WorkQueue {
         firsts.map(|task| self.now.saturating_sub(task.queued_at)).max().unwrap_or_default()
     }
 
-    /// Something has changed for this key.
+    /// Enqueues a key.
     pub fn ask(&mut self, task: TaskKey) {
         let entry = self.tasks.entry(task.clone()).or_default();
         match &mut entry.state {
@@ -143,7 +141,7 @@ impl WorkQueue {
         }
     }
 
-    /// Queues every key whose time has come.
+    /// Enqueues every key whose timer has expired.
     pub fn wake(&mut self, now: Duration) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, task)) = self.timers.pop_first() else { return };
@@ -157,19 +155,19 @@ impl WorkQueue {
         }
     }
 
-    /// When [`WorkQueue::wake`] has something to do.
+    /// The next time at which [`WorkQueue::wake`] has work.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Whether no key waits to be planned, runs, backs off, or has put anything off.
+    /// Whether no key is queued, running, backing off or deferred.
     #[must_use]
     pub fn idle(&self) -> bool {
         self.restless == 0
     }
 
-    /// The world has reached this revision: parked keys whose barrier that is may go on.
+    /// Records the cache's revision and releases the parked keys whose barrier it has reached.
     pub fn reached(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         while self.barriers.first().is_some_and(|(barrier, _)| *barrier <= self.revision) {
@@ -207,7 +205,7 @@ impl WorkQueue {
         !self.queued.is_empty()
     }
 
-    /// The key's plan has been applied, its last write at `revision` (0: it wrote nothing).
+    /// Completes a key whose plan was applied. `revision` is that of its last write, or 0 for none.
     pub fn done(
         &mut self,
         now: Duration,
@@ -231,14 +229,14 @@ impl WorkQueue {
         }
     }
 
-    /// The key has got on, so its earlier failures do not count.
+    /// Resets a key's backoff after it has made progress.
     pub fn forgive(&mut self, task: &TaskKey) {
         if let Some(entry) = self.tasks.get_mut(task) {
             entry.failures = 0;
         }
     }
 
-    /// Some of the key's steps were not done; what was written last was at `revision` (0: nothing).
+    /// Backs off a key with failed steps. `revision` is that of its last write, or 0 for none.
     pub fn failed(&mut self, now: Duration, task: &TaskKey, revision: u64) {
         if self.leave(task, revision).is_none() {
             return;
@@ -250,8 +248,8 @@ impl WorkQueue {
         self.set_timer(task, now.saturating_add(delay));
     }
 
-    /// What the key wants done may wait for `patience` since it first did. Gives whether that is not over: then the key has ended, and
-    /// is planned again when something changes, after `wake_after`, or when it is over.
+    /// Defers a key's work for up to `patience` from its first deferral. Returns `false` if that has expired. Otherwise the run ends, and
+    /// the key is requeued on a change, after `wake_after`, or on expiry.
     pub fn put_off(
         &mut self,
         now: Duration,
@@ -270,7 +268,7 @@ impl WorkQueue {
         true
     }
 
-    /// Ends a run; says whether the key was asked for meanwhile, `None` if it did not run.
+    /// Ends a run. Returns whether the key was enqueued meanwhile, or `None` if it was not running.
     fn leave(&mut self, task: &TaskKey, revision: u64) -> Option<bool> {
         let State::Running { family: name, asked } = &self.tasks.get(task)?.state else {
             return None;
@@ -288,7 +286,7 @@ impl WorkQueue {
         Some(asked)
     }
 
-    /// Forgets a family that neither runs nor waits, and queues its parked keys at their old places.
+    /// Drops a family that is neither running nor waiting, and requeues its parked keys at their old positions.
     fn release(&mut self, name: &ObjectKey) {
         let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
         for task in parked {
@@ -312,7 +310,7 @@ impl WorkQueue {
         self.queued.insert(place, task);
     }
 
-    /// The one way from a state to the next.
+    /// Performs every state transition.
     fn enter(&mut self, task: &TaskKey, state: State) {
         let Some(entry) = self.tasks.get_mut(task) else { return };
         self.restless += usize::from(state != State::Idle);

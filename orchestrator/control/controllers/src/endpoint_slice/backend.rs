@@ -1,7 +1,7 @@
-//! A pod behind a Service, as its endpoint shows it.
+//! Borrowed view of a pod as a Service endpoint.
 //!
-//! Of the thousands that a large Service has, one changes at a time. So what is wanted is compared with what is there as it stands, and
-//! endpoints are made for slices only that have to be written.
+//! A large Service has thousands of endpoints, but they change one at a time. Pods are therefore compared with existing endpoints in place,
+//! and endpoint objects are built only for slices that must be written.
 
 use podium_types::k8s::api::core::v1::{ObjectReference, Service};
 use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints};
@@ -9,12 +9,12 @@ use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, Endpoi
 use super::topology_hints::TrafficDistribution;
 use crate::pod::Pod;
 
-/// See the module.
+/// A pod that backs a Service.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Backend<'a> {
     pod: &'a Pod,
     address: &'a str,
-    /// Whether it is to get new connections.
+    /// Whether the pod should receive new connections.
     ready: bool,
     hostname: Option<&'a str>,
     zone: Option<&'a str>,
@@ -22,7 +22,6 @@ pub(super) struct Backend<'a> {
 }
 
 impl<'a> Backend<'a> {
-    /// The pod at this address, in this zone.
     pub(super) fn new(
         service: &Service,
         pod: &'a Pod,
@@ -42,7 +41,7 @@ impl<'a> Backend<'a> {
         }
     }
 
-    /// What tells it from all others.
+    /// The pod's UID, which identifies the backend.
     pub(super) fn uid(&self) -> &'a str {
         &self.pod.metadata.uid
     }
@@ -63,7 +62,7 @@ impl<'a> Backend<'a> {
         self.nearness?.hints(self.node(), self.zone)
     }
 
-    /// Its endpoint.
+    /// Builds the pod's endpoint.
     pub(super) fn endpoint(&self) -> Endpoint {
         let pod = self.pod;
         Endpoint {
@@ -84,7 +83,7 @@ impl<'a> Backend<'a> {
         }
     }
 
-    /// Whether this is what [`Backend::endpoint`] would give. That it is about this pod is known.
+    /// Whether `endpoint` equals the result of [`Backend::endpoint`]. The caller has already matched the pod's UID.
     pub(super) fn is_told_by(&self, endpoint: &Endpoint) -> bool {
         let Endpoint {
             addresses,
@@ -125,7 +124,7 @@ mod tests {
     use crate::pod::Pod;
 
     #[test]
-    fn endpoint_tells_of_its_backend_until_one_of_them_changes() {
+    fn endpoint_matches_backend_until_either_changes() {
         let key = Arc::new(ObjectKey::new(resources::PODS, "default", "web-0"));
         let json =
             br#"{"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "hostname": "web-0"}}"#;

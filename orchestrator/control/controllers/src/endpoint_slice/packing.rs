@@ -1,7 +1,7 @@
-//! Endpoints into slices, with the fewest writes.
+//! Packing of endpoints into EndpointSlices with the fewest writes.
 //!
-//! An endpoint that is in a slice stays there. What is new fills slices that have to be written anyway, then others that have
-//! room, then new ones. A slice that loses its last endpoint is deleted, unless it is all that the Service has.
+//! An endpoint never moves between slices. New endpoints fill slices that must be written anyway, then others with capacity, then new
+//! slices. An empty slice is deleted unless it is the Service's only one.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -18,7 +18,7 @@ use crate::cache::{Cache, SERVICE_NAME};
 use crate::object::{Object, Typed};
 use crate::selector::Labels;
 
-/// The most endpoints of a slice: a change of one endpoint rewrites its slice, so they are kept small.
+/// Maximum endpoints per slice. Slices are kept small because any endpoint change rewrites the whole slice.
 pub const MOST: usize = 100;
 
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -32,7 +32,7 @@ struct Slice<'a> {
     changed: bool,
 }
 
-/// The steps from the slices that there are to those that hold `wanted`.
+/// The steps that make the Service's slices contain `wanted`.
 pub(super) fn pack<'a>(
     world: &'a Cache,
     service: &Object,
@@ -54,8 +54,8 @@ pub(super) fn pack<'a>(
     steps
 }
 
-/// Slices that a former Service of this name left when it was deleted without its dependents: nobody keeps them true,
-/// and by their label they still lead clients of this Service to where nothing may be.
+/// Slices orphaned by a deleted Service of the same name. They are unmaintained, but their label still routes this Service's clients to
+/// possibly stale addresses.
 fn abandoned<'a>(world: &'a Cache, service: &'a Object) -> impl Iterator<Item = &'a Object> {
     world.slices_of(&service.key.namespace, &service.key.name).filter(|object| {
         let managed = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US);
@@ -63,14 +63,14 @@ fn abandoned<'a>(world: &'a Cache, service: &'a Object) -> impl Iterator<Item = 
     })
 }
 
-/// Whether a slice is one that a controller manages for this very owner, and stays.
+/// Whether a slice is managed by `controller`, owned by `owner` (by UID) and not terminating.
 pub(crate) fn is_of(slice: &Object, owner: &Object, controller: &str) -> bool {
     let managed = slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == controller);
     let owned = slice.metadata.owners.iter().any(|it| it.uid == owner.metadata.uid);
     managed && owned && !slice.terminating()
 }
 
-/// The slices of this very Service that this controller manages, by shape.
+/// The Service's slices that this controller manages, by address family and ports.
 fn ours<'a>(
     world: &'a Cache,
     service: &Object,
@@ -91,7 +91,7 @@ fn ours<'a>(
     ours
 }
 
-/// Puts the pods of one shape into its slices.
+/// Distributes backends with the same address family and ports into their slices.
 fn fill<'a>(
     mut slices: Vec<Slice<'a>>,
     shape: &SliceShape,
@@ -99,7 +99,7 @@ fn fill<'a>(
     fresh: &mut SliceFactory<'_>,
     steps: &mut Vec<Step>,
 ) {
-    // By hash, because there may be thousands; what is left of them is put in order before it decides anything.
+    // A hash map, because there may be thousands. The remainder is sorted before use, for determinism.
     let mut left: HashMap<&str, Backend<'_>> =
         backends.into_iter().map(|backend| (backend.uid(), backend)).collect();
     for slice in &mut slices {
@@ -136,7 +136,7 @@ fn fill<'a>(
     }
 }
 
-/// The uid of the pod that an endpoint is about.
+/// The UID of an endpoint's pod.
 fn target(endpoint: &Endpoint) -> &str {
     let target = endpoint.target_ref.as_ref();
     target.and_then(|target| target.uid.as_deref()).unwrap_or_default()
@@ -159,7 +159,7 @@ fn rewrite(slice: &Slice<'_>, labels: &Labels) -> Option<Step> {
     Some(Step::Update { key: (*slice.object.key).clone(), subresource: None, object })
 }
 
-/// The Service's own labels, and those that tell slices apart.
+/// The Service's labels plus the standard EndpointSlice labels.
 fn labels(service: &Service) -> Labels {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
@@ -172,7 +172,7 @@ fn labels(service: &Service) -> Labels {
     labels
 }
 
-/// Makes new slices, under names that are a function of the Service and of the slices that it has.
+/// Creates slices with names derived deterministically from the Service and its existing slices.
 struct SliceFactory<'a> {
     world: &'a Cache,
     service: &'a Object,
@@ -213,8 +213,7 @@ impl SliceFactory<'_> {
     }
 }
 
-/// A name for a new slice of a Service, or of the Endpoints that are called like it: a function of the slices that there are, and of how
-/// many have been `made` since.
+/// Generates a slice name for a Service or its Endpoints from the existing slices and the count of those `made` since.
 pub(crate) fn new_name(world: &Cache, owner: &Object, made: &mut usize) -> String {
     let (namespace, base) = (&owner.key.namespace, &owner.key.name);
     let present = world.slices_of(namespace, base);

@@ -1,7 +1,7 @@
-//! For which clients an endpoint is meant, if its Service prefers near ones (KEP-4444, KEP-3015).
+//! EndpointSlice topology hints for `trafficDistribution` (KEP-4444, KEP-3015).
 //!
-//! The older annotation `topology-mode: Auto` means the same zone here. Kubernetes shares endpoints out by the processors of each zone, and
-//! gives up without a word where that does not come out even.
+//! The older annotation `topology-mode: Auto` means "same zone" here. Kubernetes instead allocates endpoints by each zone's CPUs, and
+//! silently disables hints if it cannot balance them.
 
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::k8s::api::discovery::v1::{EndpointHints, ForNode, ForZone};
@@ -9,17 +9,17 @@ use podium_types::k8s::api::discovery::v1::{EndpointHints, ForNode, ForZone};
 const ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 
-/// How near a Service wants its endpoints to their clients.
+/// A Service's traffic locality preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TrafficDistribution {
-    /// In their zone.
+    /// The client's zone.
     Zone,
-    /// On their node, else in their zone.
+    /// The client's node, else its zone.
     Node,
 }
 
 impl TrafficDistribution {
-    /// The annotation comes before the field.
+    /// Reads the preference. The annotation takes precedence over the field.
     pub(super) fn of(service: &Service) -> Option<Self> {
         let annotations = service.metadata.annotations.as_ref();
         let mode = ANNOTATIONS.iter().find_map(|name| annotations?.get(*name));
@@ -33,7 +33,7 @@ impl TrafficDistribution {
         }
     }
 
-    /// Those of an endpoint on this node, in this zone.
+    /// The hints for an endpoint on this node and in this zone.
     pub(super) fn hints(self, node: Option<&str>, zone: Option<&str>) -> Option<EndpointHints> {
         let node = node.filter(|_| self == Self::Node);
         (node.is_some() || zone.is_some()).then(|| EndpointHints {
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_meant_for_their_zone_or_node_as_the_service_asks() {
+    fn hints_follow_service_traffic_distribution() {
         let (east, zone) = (Some("east"), json!({"forZones": [{"name": "east"}]}));
         assert_eq!(hints(None, "Disabled", east), Value::Null);
         assert_eq!(hints(None, "Auto", east), zone);

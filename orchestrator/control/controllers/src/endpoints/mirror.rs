@@ -1,8 +1,8 @@
-//! Slices of what users write as Endpoints, for Services without a selector.
+//! EndpointSlice mirroring controller: creates slices from user-written Endpoints of Services without a selector.
 //!
-//! Left alone are Endpoints that say so (`endpointslice.kubernetes.io/skip-mirror`), and those that are no endpoints at all but a lock.
-//! Slices that nobody wants any more go; when the Endpoints itself goes, the collector takes them. An Endpoints goes with its Service:
-//! that there was one is seen by the slices that are still there.
+//! Endpoints labelled `endpointslice.kubernetes.io/skip-mirror` and leader election locks are skipped. Surplus slices are deleted; the
+//! garbage collector removes the slices of deleted Endpoints. An Endpoints object is deleted with its Service, whose past existence is
+//! inferred from the remaining slices.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,17 +25,16 @@ use crate::selector::Labels;
 
 const US: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Who leads, as it was once written into an Endpoints.
+/// The legacy leader election annotation on Endpoints.
 const LOCK: &str = "control-plane.alpha.kubernetes.io/leader";
-/// What says how the Endpoints came about, and not what it is.
+/// Bookkeeping annotations that are not mirrored.
 const HISTORY: [&str; 2] = [
     "endpoints.kubernetes.io/last-change-trigger-time",
     "kubectl.kubernetes.io/last-applied-configuration",
 ];
-/// The most endpoints of a slice that the API takes.
+/// The API's limit on endpoints per slice.
 const MOST: usize = 1000;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MirrorController;
 
@@ -67,7 +66,7 @@ impl Controller for MirrorController {
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let slices = world.slices_of(&key.namespace, &key.name).filter(|slice| is_mirror(slice));
         let slices: Vec<&Object> = slices.filter(|slice| !slice.terminating()).collect();
-        // Of an Endpoints that was deleted without its dependents.
+        // Slices orphaned by a deleted Endpoints object.
         let abandoned = slices.iter().filter(|slice| slice.metadata.owners.is_empty());
         let mut steps: Vec<Step> = abandoned.map(|slice| packing::delete(slice)).collect();
         if let (Some(object), Some(endpoints)) = (world.object(key), world.get::<Endpoints>(key))
@@ -91,7 +90,7 @@ fn is_mirror(slice: &Object) -> bool {
     slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US)
 }
 
-/// Whether an Endpoints is what stands behind a Service.
+/// Whether an Endpoints object should be mirrored.
 fn is_wanted(world: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
     let metadata = &endpoints.metadata;
     let skips = metadata.labels.as_ref().and_then(|labels| labels.get(SKIP));
@@ -102,7 +101,7 @@ fn is_wanted(world: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
         && !is_lock
 }
 
-/// The contents of the slices that say what an Endpoints says: addresses of one family with the same ports are in one.
+/// The desired slice contents for an Endpoints object, grouped by address family and ports.
 fn wanted(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
     let mut shapes: BTreeMap<ShapeKey, (SliceShape, BTreeMap<String, Endpoint>)> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
@@ -151,7 +150,7 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     }
 }
 
-/// The steps from the slices that there are to those that are wanted.
+/// The steps that turn the existing slices into the desired ones.
 fn reconcile<'a>(
     world: &Cache,
     (object, endpoints): (&Object, &Endpoints),
@@ -212,7 +211,7 @@ fn fresh(owner: &Object, name: String, (family, ports): &SliceShape) -> Endpoint
     }
 }
 
-/// Those of the Endpoints, and whose slice it is.
+/// The labels of the Endpoints object plus the service name and managed-by labels.
 fn labels(endpoints: &Endpoints) -> Labels {
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME.to_owned(), endpoints.metadata.name.clone().unwrap_or_default());

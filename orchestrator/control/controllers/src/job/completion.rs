@@ -1,4 +1,4 @@
-//! Whether a Job has succeeded or failed, and why. Where both can be said, it has failed.
+//! Job success and failure criteria. Failure takes precedence if both are met.
 
 use podium_types::k8s::api::batch::v1::{JobStatus, SuccessPolicyRule};
 use podium_types::kinds::batch::job::Indexes;
@@ -32,7 +32,7 @@ impl JobResult {
         })
     }
 
-    /// `None` while the Job goes on; the plan looks again at its deadline.
+    /// Returns `None` while the Job is undecided, and requeues the plan for its deadline.
     pub(super) fn of(
         batch: &JobSync<'_>,
         ledger: &PodTracker<'_>,
@@ -44,7 +44,7 @@ impl JobResult {
         Some(Self { success: is_success, reason: reason.to_owned(), message })
     }
 
-    /// The condition that says it while pods are still there.
+    /// The interim condition type used while pods remain.
     pub(super) fn target(&self) -> &'static str {
         if self.success { SUCCEEDING } else { FAILING }
     }
@@ -101,7 +101,7 @@ fn success(batch: &JobSync<'_>, ledger: &PodTracker<'_>) -> Option<ConditionReas
     if let Some(place) = rules.position(|rule| is_met(rule, &ledger.completed)) {
         return Some(("SuccessPolicy", format!("Matched rules at index {place}")));
     }
-    // Without a number, pods share a queue: who ends well has found it empty.
+    // Without `completions` the pods share a work queue, and one success means that it is empty.
     let enough = ledger.succeeded(batch.spec) >= size(batch.spec.completions.or(Some(1)));
     (enough && batch.active().next().is_none())
         .then(|| ("CompletionsReached", "Reached expected number of succeeded pods".to_owned()))

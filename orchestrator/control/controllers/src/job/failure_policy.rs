@@ -1,4 +1,4 @@
-//! What the end of a pod means to its Job: the pod failure policy (KEP-3329) and the replacement policy (KEP-3939).
+//! Classification of a Job's finished pods: pod failure policy (KEP-3329) and pod replacement policy (KEP-3939).
 
 use jiff::Timestamp;
 use podium_types::k8s::api::batch::v1::{JobSpec, PodFailurePolicyRule};
@@ -7,32 +7,32 @@ use super::finalizer::is_tracked;
 use crate::pod::{Exit, Phase, Pod};
 use crate::workload::counts::size;
 
-/// The label and annotation that say which index a pod works on.
+/// The label and annotation with a pod's completion index.
 pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 /// A pod of a Job.
 pub(super) struct JobPod<'a> {
     pub(super) pod: &'a Pod,
-    /// `None` if the Job has no indexes, or this one no more.
+    /// `None` if the Job is not Indexed or the index is out of range.
     pub(super) index: Option<u32>,
-    /// `None` while that is open.
+    /// `None` until the outcome is known.
     pub(super) outcome: Option<Outcome>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     Success,
-    /// It failed, and that is not held against the Job.
+    /// A failure that is ignored.
     Excused,
-    /// It failed, and costs a try.
+    /// A failure that counts towards the backoff limit.
     Failure,
-    /// It failed, and so would every other of its index.
+    /// A failure that fails the pod's index.
     FailsIndex,
-    /// It failed, and so would every other; in words.
+    /// A failure that fails the Job, with the message.
     FailsJob(String),
 }
 
-/// How many indexes a Job has, if it has such.
+/// The number of indexes of an Indexed Job.
 pub(super) fn indexes(spec: &JobSpec) -> Option<u32> {
     let is_indexed = spec.completion_mode.as_deref() == Some("Indexed");
     u32::try_from(size(spec.completions)).ok().filter(|_| is_indexed)
@@ -47,14 +47,14 @@ impl<'a> JobPod<'a> {
         worker.outcome = match pod.phase {
             Phase::Succeeded => Some(Outcome::Success),
             _ if pod.active() || (worker.is_ending() && is_awaited) => None,
-            // It was sent away, or has been counted.
+            // The controller deleted the pod, or has already counted it.
             _ if pod.terminating() && !is_tracked(pod) => Some(Outcome::Excused),
             _ => Some(judge(pod, spec)),
         };
         worker
     }
 
-    /// It is deleted, and may still run.
+    /// Whether the pod is terminating and may still be running.
     pub(super) fn is_ending(&self) -> bool {
         let pod = self.pod;
         pod.terminating() && !pod.finished() && pod.metadata.grace_seconds != Some(0)
@@ -64,19 +64,19 @@ impl<'a> JobPod<'a> {
         matches!(self.outcome, Some(Outcome::Failure | Outcome::FailsIndex | Outcome::FailsJob(_)))
     }
 
-    /// How many tries its index has lost, with this one.
+    /// The failure count of the pod's index, including this pod.
     pub(super) fn failures(&self) -> u32 {
         self.pod.record.failures_before.saturating_add(self.costs_a_try().into())
     }
 
-    /// When its last container ended; if none did, when it was made.
+    /// The time at which the last container exited, or else the pod's creation time.
     pub(super) fn ended(&self) -> Timestamp {
         let ends = self.pod.record.exits.iter().filter_map(|exit| exit.at);
         ends.max().unwrap_or(self.pod.metadata.created)
     }
 }
 
-/// The first rule that fits decides.
+/// Applies the first matching pod failure policy rule.
 fn judge(pod: &Pod, spec: &JobSpec) -> Outcome {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     let found = rules.enumerate().find_map(|(place, rule)| {

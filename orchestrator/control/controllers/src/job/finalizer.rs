@@ -13,7 +13,7 @@ use crate::pod::Pod;
 
 pub(super) const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 
-/// See the module. Its keys are pods.
+/// Removes the Job tracking finalizer from orphaned pods. Keyed by pod.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct JobPodRelease;
 
@@ -40,7 +40,7 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.has_finalizer(TRACKING)
 }
 
-/// The step that gives a pod the finalizer, or takes it away, if nobody has changed the pod since.
+/// The step that adds or removes the tracking finalizer, conditional on the pod's resourceVersion.
 pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
     let others = pod.metadata.finalizers.iter().map(String::as_str).filter(|it| *it != TRACKING);
     let all: Vec<&str> = others.chain(tracked.then_some(TRACKING)).collect();

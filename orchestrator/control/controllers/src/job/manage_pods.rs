@@ -1,4 +1,4 @@
-//! Which pods of a Job are made, when, and which are sent away.
+//! Creation and deletion of a Job's pods, with failure backoff.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,13 +18,13 @@ use crate::pod::{DeletionRank, Pod, rest_of};
 use crate::workload::counts::size;
 use crate::workload::pods::{BURST, burst_of};
 
-/// The pause after a failure, which doubles with each up to the second. Both are what users of Kubernetes know.
+/// The initial backoff, which doubles with each failure up to the maximum. Both values match Kubernetes.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
 impl JobSync<'_> {
-    /// Brings the pods of a Job that goes on to the number that it needs.
+    /// Creates or deletes pods until an unfinished Job has the desired number.
     pub(super) fn staff(&self, ledger: &PodTracker<'_>, plan: &mut Plan) {
         let wanted = self.wanted(ledger);
         let mut active: Vec<&JobPod<'_>> = self.active().collect();
@@ -45,7 +45,7 @@ impl JobSync<'_> {
         }
     }
 
-    /// Ends what still runs of a Job that is decided. In one that has failed, those count as failures too.
+    /// Terminates the remaining pods of a Job whose result is known. If the Job failed, they count as failures.
     pub(super) fn wind_up(&self, success: bool, plan: &mut Plan) {
         for JobPod { pod, .. } in self.active().take(BURST) {
             if success { self.dismiss(pod, plan) } else { self.workload.delete(pod, plan) }
@@ -99,15 +99,15 @@ impl JobSync<'_> {
                 template["metadata"]["annotations"]["batch.kubernetes.io/job-index-failure-count"] =
                     json!(failures);
             }
-            // Long names are cut, and the index with them.
+            // Truncating a long name may cut off the index.
             let name =
                 workload.fresh_names(self.world, &host, pods.wrapping_add(index.into())).next();
             workload.create(&template, &name.unwrap_or_default(), plan);
         }
     }
 
-    /// Whether the next pod has to wait because this one was driven from the node that the template names: it would meet the same fate.
-    /// Such a pod is kept for as long, since nothing else tells when that was.
+    /// Whether this pod's eviction from the template's `nodeName` delays the next pod, which would be evicted too. The pod is kept during
+    /// the delay as the only record of the eviction time.
     pub(super) fn holds_up(
         &self,
         worker: &JobPod<'_>,
@@ -125,7 +125,7 @@ impl JobSync<'_> {
             && self.pauses(Some((failures, worker.ended())), plan)
     }
 
-    /// How many pods have failed since one succeeded, and when the last did. Those that are deleted are forgiven.
+    /// The number of failures since the last success, and the time of the latest. Deleted pods are excluded.
     fn failures_in_a_row(&self) -> Option<(u32, Timestamp)> {
         let finished =
             || self.workers.iter().filter(|it| it.pod.finished() && !it.pod.terminating());
@@ -135,7 +135,7 @@ impl JobSync<'_> {
         Some((u32::try_from(ends().count()).unwrap_or(u32::MAX), ends().max()?))
     }
 
-    /// Whether the next pod has to wait after these failures; the plan looks again when it need not.
+    /// Whether the backoff after these failures is still active. If so, requeues the plan for its end.
     fn pauses(&self, failures: Option<(u32, Timestamp)>, plan: &mut Plan) -> bool {
         let Some((count, last)) = failures else { return false };
         let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
@@ -143,7 +143,7 @@ impl JobSync<'_> {
     }
 }
 
-/// A pod finds its index in its name, a label, an annotation and its environment.
+/// Exposes the completion index in the pod's hostname, a label, an annotation and the environment.
 fn with_index(mut template: Value, index: u32, host: &str) -> Value {
     let index = json!(index.to_string());
     template["metadata"]["labels"][INDEX] = index.clone();
@@ -154,7 +154,7 @@ fn with_index(mut template: Value, index: u32, host: &str) -> Value {
         for container in containers.into_iter().flatten() {
             let mut variables = list_at(container, &["env"]).to_vec();
             if variables.iter().all(|variable| variable["name"] != INDEX_VARIABLE) {
-                // The first, so that others can refer to it.
+                // Insert it first, so that other variables can reference it.
                 variables.insert(0, json!({"name": INDEX_VARIABLE, "value": index}));
                 container["env"] = variables.into();
             }

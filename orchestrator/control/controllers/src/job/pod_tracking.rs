@@ -1,14 +1,14 @@
-//! Counting each pod of a Job once, though pod and Job cannot be written together (KEP-2307).
+//! Job tracking with finalizers (KEP-2307): counts each pod exactly once, although pod and Job cannot be written atomically.
 //!
 //! ```text
-//!   the pod has ended, and a finalizer keeps it
-//!     1. its uid goes into status.uncountedTerminatedPods, its index among those that are done
-//!     2. when that is stored, the finalizer goes
-//!     3. when that is stored, the uid becomes a number
+//!   the pod has finished, and a finalizer keeps it
+//!     1. add its UID to status.uncountedTerminatedPods, and record its index as done
+//!     2. once that is stored, remove the finalizer
+//!     3. once that is stored, drop the UID and increment the counter
 //! ```
 //!
-//! How often an index has failed stands in its latest pod alone, which is therefore kept until there is a later one. So is one
-//! that the next has to wait after, until that is over.
+//! An index's failure count is stored only on its latest pod, so that pod is kept until it has a successor. A pod that determines a backoff
+//! is kept until the backoff expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,22 +23,22 @@ use crate::planted_bugs::{self, Bug};
 use crate::workload::counts::{nonzero, size};
 use crate::workload::pods::BURST;
 
-/// All that is known of a Job's pods, stored or not.
+/// The accounting of a Job's pods, including changes not yet persisted.
 pub(super) struct PodTracker<'a> {
     successes: TerminatedPods<'a>,
     failures: TerminatedPods<'a>,
     pub(super) completed: Indexes,
     pub(super) given_up: Indexes,
-    /// The latest pod of each index, where indexes have tries of their own.
+    /// The latest pod of each index, if `backoffLimitPerIndex` is set.
     pub(super) latest: BTreeMap<u32, &'a JobPod<'a>>,
 }
 
-/// Pods that have ended in one way.
+/// The accounting of either succeeded or failed pods.
 struct TerminatedPods<'a> {
     counted: usize,
-    /// Uids that are stored, and those that are about to be.
+    /// UIDs that are, or are about to be, in `uncountedTerminatedPods`.
     listed: BTreeSet<&'a str>,
-    /// Those for which the list has no room yet.
+    /// The number of pods that do not fit in that list yet.
     waiting: usize,
 }
 
@@ -68,7 +68,7 @@ impl<'a> TerminatedPods<'a> {
 }
 
 impl<'a> PodTracker<'a> {
-    /// Enters what has ended, and has the plan let go of what is on record. `decided`: no pod will be made any more.
+    /// Records finished pods, and plans finalizer removal for those already persisted. `decided` means that no more pods will be created.
     pub(super) fn of(batch: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
         let mut ledger = Self::stored(batch);
         let closed = ledger.completed.union(&ledger.given_up);
@@ -141,7 +141,7 @@ impl<'a> PodTracker<'a> {
         self.failures.total()
     }
 
-    /// Every pod that has ended is a number.
+    /// Whether every finished pod has been added to the counters.
     pub(super) fn is_settled(&self) -> bool {
         self.successes.listed.is_empty() && self.failures.listed.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Gives addresses, shows them in the status of Services, and takes them back.
+//! Load balancer IP allocator: allocates pool addresses, publishes them in Service status, and releases them.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::workload::status;
 
-/// See the module. Its keys are those of Services, and one for the API.
+/// The address allocator. It has one key per Service and one for the API server.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressAllocator;
 
@@ -52,7 +52,7 @@ impl Controller for AddressAllocator {
         keys
     }
 
-    /// All take from the same pools.
+    /// Serializes all keys, because they allocate from the same pools.
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
         api()
     }
@@ -84,10 +84,10 @@ impl Controller for AddressAllocator {
     }
 }
 
-/// What is to become of a Service.
+/// The desired addresses of a Service.
 #[derive(Default)]
 struct DesiredAddresses {
-    /// Whether its addresses are the pools' to write.
+    /// Whether this controller manages the Service's status addresses.
     is_ours: bool,
     kept: Vec<IpAddr>,
     new: Vec<IpAddr>,
@@ -107,7 +107,7 @@ fn want(world: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
     }
     let senseless = wish.senseless().map(|text| AllocationFailure {
         reason: NOT_AVAILABLE,
-        message: format!("{text:.64} is not the one address of one of its ipFamilies"),
+        message: format!("requested address {text:.64} is invalid: specify at most one IP address for each of the Service's ipFamilies"),
     });
     let (mut want, mut lacks) =
         (DesiredAddresses { is_ours: true, ..DesiredAddresses::default() }, Vec::new());
@@ -128,7 +128,7 @@ fn want(world: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
     want
 }
 
-/// The plan by which the status of a Service says what it has, if it does not.
+/// Returns a plan that publishes the allocation in the Service's status, if the status is out of date.
 fn show(
     object: &Object,
     service: &Service,
@@ -167,11 +167,17 @@ fn show(
     };
     let addresses = want.kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
     let (severity, reason, message) = match &want.lack {
-        Some(lack) => (Severity::Warning, lack.reason, format!("No address: {}", lack.message)),
-        None if addresses.is_empty() => {
-            (Severity::Normal, "NoAddressOfPool", "Has no address of a pool now".to_owned())
-        }
-        None => (Severity::Normal, "AddressGiven", format!("Has been given {addresses}")),
+        Some(lack) => (
+            Severity::Warning,
+            lack.reason,
+            format!("Failed to allocate an address: {}", lack.message),
+        ),
+        None if addresses.is_empty() => (
+            Severity::Normal,
+            "NoAddressOfPool",
+            "The Service no longer has an address from an AddressPool".to_owned(),
+        ),
+        None => (Severity::Normal, "AddressGiven", format!("Allocated {addresses}")),
     };
     let mut plan = Plan::nothing();
     let notice = object.notice(COMPONENT, severity, reason, message);
@@ -206,7 +212,7 @@ fn give(world: &Cache, address: IpAddr, service: Option<AnnouncedService>) -> Op
     Some(Step::Create { resource: Announcement::RESOURCE, object })
 }
 
-/// Frees what a Service or the API has, but for these.
+/// Releases the addresses of a Service or the API server, except `kept`.
 fn take_back(world: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec<Step> {
     let is_kept = |given: &Announcement| given.address().is_some_and(|it| kept.contains(&it));
     let surplus = given_to(world, service).filter(|(_, given)| !is_kept(given));
@@ -214,7 +220,7 @@ fn take_back(world: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec
     objects.map(|object| object.delete(Propagation::Background)).collect()
 }
 
-/// Whether an address may be free that was not.
+/// Whether a change may have freed an address.
 fn frees(change: &Change) -> bool {
     let of_node = |node: &Node| node.status.as_ref().and_then(|it| it.addresses.clone());
     let of_service = |service: &Service| shown(service).collect::<Vec<_>>();

@@ -1,8 +1,8 @@
-//! Chooses the nodes that announce an address.
+//! Announcement controller: chooses the nodes that announce a load balancer address by ARP, NDP or BGP.
 //!
-//! A node is fit if it is not taken for dead, its pool selects it, it offers a link in the address's network or a session of its family,
-//! and, under `externalTrafficPolicy: Local`, it has an endpoint. Who is fit stays, unless another is of a better [`Rank`]: each move
-//! breaks connections.
+//! A node is eligible if it is not considered dead, the pool selects it, it has a link in the address's subnet or a BGP session of the same
+//! IP family, and, under `externalTrafficPolicy: Local`, it has an endpoint. An eligible announcer is replaced only by one with a better
+//! [`Rank`], because each move breaks connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -29,24 +29,23 @@ use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
 use crate::selector::selects;
 
-/// Kubernetes' label for nodes that no balancer shall lead to.
+/// The Kubernetes label that excludes a node from load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Routers spread packets over no more ways than this.
+/// The maximum number of ECMP paths that routers use.
 const ROUTES_MAX: usize = 32;
 
-/// See the module.
 #[derive(Debug, Clone, Default)]
 pub struct Announcers {
-    /// The node that leads. Its death is noticed an election later than another's, so it is chosen last.
+    /// The leader node. It is chosen last, because detecting its failure also takes an election.
     pub leader: String,
 }
 
-/// What speaks against a node that is fit, the worst first.
+/// Penalties of an eligible node, most severe first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     endpoints_end: bool,
     cordoned: bool,
-    /// It would only pass the API's connections on.
+    /// The node runs no API server and would only proxy API connections.
     has_no_api: bool,
 }
 
@@ -96,7 +95,7 @@ impl Controller for Announcers {
         let mut plan = Plan::nothing();
         let Some((object, given)) = world.whole::<Announcement>(key) else { return plan };
         let Some(address) = given.address() else { return plan };
-        // It is about to be taken back.
+        // An address outside every pool is about to be released.
         let Some((name, pool)) = pool_of(world, address) else { return plan };
         let spec = AnnouncementSpec {
             pool: name.to_owned(),
@@ -135,14 +134,14 @@ impl Announcers {
             given.service.as_ref().and_then(|it| endpoints(world, &key_of(it), address));
         let most = if pool.spec.announce == AnnounceMode::Link { 1 } else { ROUTES_MAX };
         let text = address.to_string();
-        // What a node offers is text to be parsed, so that is asked last, and only until enough are found.
+        // A node's offer annotation must be parsed, so check it last and only until enough nodes are found.
         let best_of = |names: &mut dyn Iterator<Item = &str>| {
             let mut in_line = BinaryHeap::new();
             for name in names {
                 let ready = endpoints.as_ref().map_or(Some(true), |it| it.get(name).copied());
                 let Some((ready, node)) = ready.zip(world.node(name)) else { continue };
                 let is_new = given.nodes.iter().all(|it| it != name);
-                // One that is silent as most are, or starts anew, is given nothing, and loses nothing.
+                // A node that is restarting, or silent along with most others, gets no new address but keeps those it has.
                 if is_new && !condition::is(node, "Ready", "True") {
                     continue;
                 }
@@ -160,7 +159,7 @@ impl Announcers {
         };
         let present: BTreeSet<&str> = given.nodes.iter().map(String::as_str).collect();
         let mut fit = best_of(&mut present.into_iter());
-        // Nobody can be better than those who have it and against whom nothing speaks.
+        // No node can outrank current announcers that have no penalty.
         if fit.len() < most || fit.iter().any(|(rank, _)| *rank != Rank::default()) {
             fit = best_of(&mut world.nodes().all().map(|(_, book)| &*book.name));
         }
@@ -171,7 +170,7 @@ impl Announcers {
     }
 }
 
-/// Whether a node can draw the packets of an address, and may.
+/// Whether a node is able and allowed to announce an address.
 fn can(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
     let reaches = |offer: AnnounceCapabilities| match pool.spec.announce {
@@ -191,7 +190,7 @@ fn can(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool 
         && AnnounceCapabilities::of(&node.metadata).is_some_and(reaches)
 }
 
-/// The nodes that have an endpoint which serves, and whether one of them is ready; `None` if it does not matter where they are.
+/// Maps each node with a serving endpoint to whether it has a ready one. `None` if endpoint location is irrelevant.
 fn endpoints<'a>(
     world: &'a Cache,
     service: &ObjectKey,
@@ -214,7 +213,7 @@ fn endpoints<'a>(
     Some(nodes)
 }
 
-/// Spreads addresses over nodes without counting them, so that all of a dead node can move at once.
+/// Rendezvous hash that spreads addresses over nodes without counting, so all of a dead node's addresses can move at once.
 fn lot(address: &str, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (address, node).hash(&mut hasher);
@@ -230,7 +229,7 @@ fn notice(world: &Cache, address: IpAddr, spec: &AnnouncementSpec) -> Option<Eve
     Some(service.notice(COMPONENT, severity, reason, format!("{address} is announced by {who}")))
 }
 
-/// Whether a node that offers something, or did, is fit for other addresses than before.
+/// Whether a change affects which addresses a node is eligible to announce.
 pub(super) fn is_other_node(change: &Change) -> bool {
     let facts = |node: &std::sync::Arc<Node>| {
         let offer = node.metadata.annotations.as_ref()?.get(OFFER)?.clone();

@@ -1,4 +1,4 @@
-//! Which address a Service gets, or why none. No word here names another Service: its namespace may be another tenant's.
+//! Address selection for LoadBalancer Services. Errors never name another Service, which may belong to another tenant.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,27 +12,27 @@ use super::request::{AddressRequest, Family};
 use super::{pool_of, shown};
 use crate::cache::Cache;
 
-/// Why there is no address.
+/// An address allocation failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AllocationFailure {
-    /// In one word.
+    /// The condition reason.
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
 
-/// The reason if no pool has addresses of a family for a Service.
+/// Reason: no pool offers the Service an address of the IP family.
 pub(super) const NO_POOL: &str = "NoPool";
-/// The reason if what a Service names cannot be had.
+/// Reason: the requested address is unavailable.
 pub(super) const NOT_AVAILABLE: &str = "AddressNotAvailable";
 
-/// The addresses that nodes have.
+/// The addresses of all nodes.
 pub(super) fn of_nodes(world: &Cache) -> impl Iterator<Item = IpAddr> {
     let statuses = world.all::<Node>().flat_map(|(_, node)| &node.status);
     let addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
     addresses.filter_map(|it| it.address.parse().ok())
 }
 
-/// The address of this family for the Service at `key`.
+/// Chooses an address of this IP family for the Service at `key`.
 pub(super) fn choose(
     world: &Cache,
     key: &ObjectKey,
@@ -42,9 +42,9 @@ pub(super) fn choose(
     let lack = |reason, message| AllocationFailure { reason, message };
     if let Some(address) = wish.address(family) {
         let why = match pool_of(world, address) {
-            None => "is in no AddressPool".to_owned(),
+            None => "is not in any AddressPool".to_owned(),
             Some((name, _)) if wish.pool.is_some_and(|it| it != name) => {
-                "is not in the AddressPool that is named".to_owned()
+                "is not in the requested AddressPool".to_owned()
             }
             Some((name, pool)) if !wish.is_let_into(pool) => {
                 format!("is in the AddressPool {name}, which does not select this Service")
@@ -57,22 +57,25 @@ pub(super) fn choose(
     let (pools, kind) = (wish.pools(world, family), family.name());
     let which = wish.pool.map(|name| format!(" named {name}")).unwrap_or_default();
     if pools.is_empty() {
-        return Err(lack(NO_POOL, format!("no AddressPool{which} has {kind} addresses for it")));
+        return Err(lack(
+            NO_POOL,
+            format!("no AddressPool{which} has {kind} addresses for this Service"),
+        ));
     }
     let spans = pools.iter().flat_map(|pool| pool.spec.spans());
     let spans: Vec<AddressRange> =
         spans.filter(|span| Family::of(span.first()) == family).collect();
-    // What it shows already, as after a move from another balancer, is what its clients know.
+    // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
     let known = world.get::<Service>(key).into_iter().flat_map(|it| shown(it)).flatten();
     let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
     let taken = taken(world, key);
     let mut all = known.chain(spans.iter().flat_map(|span| span.addresses()));
     all.find(|address| !taken.contains(address)).ok_or_else(|| {
-        lack("PoolExhausted", format!("all {kind} addresses that pools have for it are in use"))
+        lack("PoolExhausted", format!("all {kind} addresses in this Service's pools are in use"))
     })
 }
 
-/// What is given, kept for the API, a node's, or shown by another Service than that at `key`.
+/// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service other than `key`.
 fn taken(world: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
     let given = world.all::<Announcement>().filter_map(|(_, given)| given.address());
     let kept = world.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);

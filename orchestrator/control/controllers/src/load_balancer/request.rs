@@ -1,4 +1,4 @@
-//! What a Service asks of the pools.
+//! The address request of a LoadBalancer Service: IP families, pool and explicit addresses.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use crate::object::Object;
 use crate::selector::{Labels, selects};
 use podium_types::ObjectKey;
 
-/// A family of addresses.
+/// An IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     IPv4,
@@ -25,7 +25,7 @@ impl Family {
         if address.is_ipv4() { Self::IPv4 } else { Self::IPv6 }
     }
 
-    /// As the API spells it.
+    /// The family's name in the API.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::IPv4 => "IPv4",
@@ -34,24 +34,24 @@ impl Family {
     }
 }
 
-/// See the module.
+/// A Service's address request.
 pub(super) struct AddressRequest<'a> {
-    /// It gets one address of each, in this order.
+    /// The Service gets one address per family, in this order.
     pub(super) families: Vec<Family>,
-    /// One family alone is not enough.
+    /// Whether every IP family is required.
     pub(super) needs_all: bool,
-    /// The pool that it names.
+    /// The requested pool.
     pub(super) pool: Option<&'a str>,
-    /// It means pools, and no cloud.
+    /// Whether the Service explicitly requests pools rather than a cloud load balancer.
     pub(super) is_explicit: bool,
-    /// The addresses that it names, as it writes them.
+    /// The requested addresses, unparsed.
     named: Vec<&'a str>,
     labels: &'a Labels,
     namespace_labels: Option<&'a Labels>,
 }
 
 impl<'a> AddressRequest<'a> {
-    /// `None` unless it is a LoadBalancer of no class or of ours.
+    /// Returns `None` unless the Service is a LoadBalancer with no class or Podium's class.
     pub(super) fn of(world: &'a Cache, object: &'a Object, service: &'a Service) -> Option<Self> {
         let spec = service.spec.as_ref().filter(|_| is_balanced(service))?;
         let class = spec.load_balancer_class.as_deref();
@@ -79,12 +79,12 @@ impl<'a> AddressRequest<'a> {
         })
     }
 
-    /// The address of this family that it names.
+    /// The requested address of this IP family.
     pub(super) fn address(&self, family: Family) -> Option<IpAddr> {
         self.named.iter().filter_map(|it| it.parse().ok()).find(|it| Family::of(*it) == family)
     }
 
-    /// The first thing that it names which is not the one address of one of its families.
+    /// The first requested entry that is unparsable, of a family that the Service lacks, or a second address of one family.
     pub(super) fn senseless(&self) -> Option<&'a str> {
         let is_meant = |text: &str| {
             let address = text.parse().ok();
@@ -93,13 +93,13 @@ impl<'a> AddressRequest<'a> {
         self.named.iter().copied().find(|text| !is_meant(text))
     }
 
-    /// Whether the pool's selectors take it.
+    /// Whether the pool's selectors match the Service.
     pub(super) fn is_let_into(&self, pool: &AddressPool) -> bool {
         selects(&pool.spec.service_selector, Some(self.labels))
             && selects(&pool.spec.namespace_selector, self.namespace_labels)
     }
 
-    /// The pools that may choose an address of this family for it, by name.
+    /// The pools that may allocate an address of this family to the Service, sorted by name.
     pub(super) fn pools<'w>(&self, world: &'w Cache, family: Family) -> Vec<&'w AddressPool> {
         let is_meant = |key: &ObjectKey, pool: &AddressPool| {
             self.pool.map_or(!pool.spec.on_request, |name| name == key.name)
@@ -109,7 +109,7 @@ impl<'a> AddressRequest<'a> {
         world.all().filter(|(key, pool)| is_meant(key, pool)).map(|(_, pool)| &**pool).collect()
     }
 
-    /// Whether it is the pools' to answer, be it with no.
+    /// Whether the pools are responsible for the Service, even if allocation fails.
     pub(super) fn is_for_pools(&self, world: &Cache) -> bool {
         let is_served = |family: &Family| match self.named.is_empty() {
             true => !self.pools(world, *family).is_empty(),
@@ -118,7 +118,7 @@ impl<'a> AddressRequest<'a> {
         self.is_explicit || self.families.iter().any(is_served)
     }
 
-    /// Whether it goes on with an address that it has.
+    /// Whether the Service keeps an address that it already holds.
     pub(super) fn keeps(&self, world: &Cache, address: IpAddr) -> bool {
         let family = Family::of(address);
         self.families.contains(&family)

@@ -1,4 +1,4 @@
-//! The statuses of pools and of routers.
+//! Status controller for AddressPools and BgpPeers.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::address_pool::{AddressPool, AddressPoolStatus, AddressRange};
@@ -15,7 +15,6 @@ use crate::object::Typed;
 use crate::plan::Plan;
 use crate::workload::status;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PoolStatusController;
 
@@ -67,9 +66,10 @@ fn usage(world: &Cache, pool: &AddressPool) -> AddressPoolStatus {
 fn sessions(world: &Cache, peer: &str) -> BgpPeerStatus {
     let session = |name: &str, node: &Node| {
         let failure = AnnounceCapabilities::of(&node.metadata)?.sessions.remove(peer)?;
-        let failure = taint::is_dead(node).then(|| "the node is silent".to_owned()).or(failure);
+        let failure =
+            taint::is_dead(node).then(|| "the node is unreachable".to_owned()).or(failure);
         let established = failure.is_none();
-        // It is a node's word, and all of them have to fit one object.
+        // Truncate: the node supplies the text, and all sessions must fit in one object.
         let message = format!("{:.160}", failure.unwrap_or_default());
         Some(BgpSession { node: name.to_owned(), established, message })
     };

@@ -1,4 +1,4 @@
-//! What a terminating namespace still waits for, as its conditions say it.
+//! Conditions of a terminating namespace, which list the remaining content and finalizers.
 
 use std::collections::BTreeMap;
 

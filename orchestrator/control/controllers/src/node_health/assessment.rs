@@ -1,51 +1,51 @@
-//! One look at the table: what each node is taken for, by who is heard and by what the others say.
+//! One node health check: derives each node's liveness from its heartbeats and its peers' reports.
 //!
-//! All nodes are judged on the table as it was before the look. A node that was heard lately is done with at once; only for one
-//! that is silent, dead or returning are the witnesses asked, and those are few. So a look costs what there are nodes.
+//! All nodes are assessed against the table as it was before the check. The few witnesses are consulted only for silent, dead or returning
+//! nodes, so the cost is linear in the number of nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Liveness, NodeEntry, Timings};
 
-/// A node that has told of others.
+/// A node that reports on its peers.
 pub(super) struct PeerObserver<'a> {
     pub(super) name: &'a str,
-    /// Whom it heard, and how long ago.
+    /// The time since the witness last heard from each peer.
     pub(super) hears: &'a BTreeMap<String, Duration>,
-    /// Whether it beats at the moment. One that does not might still have told something later.
+    /// Whether the witness is currently sending heartbeats. If not, its report may be out of date.
     pub(super) reports: bool,
 }
 
-/// See the module.
+/// The inputs of one health check.
 pub(super) struct AssessmentPass<'a> {
     pub(super) timings: Timings,
     pub(super) now: Duration,
-    /// More than half of those who are not dead are quiet.
+    /// More than half of the non-dead nodes are overdue.
     pub(super) storm: bool,
-    /// Many who live are heard late.
+    /// Many live nodes' heartbeats are arriving late.
     pub(super) jam: bool,
-    /// A whole silence has passed since the leader began to listen, and since the last storm.
+    /// A full timeout has passed since monitoring started and since most nodes were last overdue.
     pub(super) may_die: bool,
-    /// The leader and the dead are none.
+    /// Excludes the leader and dead nodes.
     pub(super) witnesses: Vec<PeerObserver<'a>>,
 }
 
-/// What others say of one node.
+/// The aggregated peer reports about one node.
 #[derive(Default)]
 struct PeerReports {
-    /// Those who could know.
+    /// Witnesses that know the node.
     witnesses: usize,
-    /// Those of them who report now.
+    /// Witnesses that know the node and are currently reporting.
     reports: usize,
-    /// Those who heard the node lately.
+    /// Reporting witnesses that heard from the node recently.
     heard: usize,
-    /// Those who have not heard it for a whole silence.
+    /// Reporting witnesses for which the node has timed out.
     silent: usize,
 }
 
 impl AssessmentPass<'_> {
-    /// What a node is now.
+    /// Computes a node's new liveness state.
     pub(super) fn judge(&self, name: &str, known: &NodeEntry) -> Liveness {
         match known.life {
             Liveness::Alive if !self.is_silent(name, known) => Liveness::Alive,
@@ -70,7 +70,7 @@ impl AssessmentPass<'_> {
             && self.is_heard(name, known)
     }
 
-    /// Whether the leader hears it, or most of those who report on it do.
+    /// Whether the leader, or a majority of the reporting witnesses, heard from the node recently.
     fn is_heard(&self, name: &str, known: &NodeEntry) -> bool {
         known.beats(&self.timings, self.now) || {
             let said = self.testimony(name);
@@ -78,7 +78,7 @@ impl AssessmentPass<'_> {
         }
     }
 
-    /// Whether the leader has not heard it for a whole silence, and neither have most of those who report on it.
+    /// Whether the node has timed out for both the leader and a majority of the reporting witnesses.
     fn is_silent(&self, name: &str, known: &NodeEntry) -> bool {
         let age = self.now.saturating_sub(known.heard);
         let patience = if self.jam { self.timings.jam } else { self.timings.silence };

@@ -1,25 +1,25 @@
-//! Whom one node hears: kept by every node, told in its own beats.
+//! Node heartbeats: each node tracks when it last heard from its peers, and includes that in its own heartbeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Timings;
 
-/// A node that was not heard for this long is not spoken of any more: it is dead and known to be, or removed.
+/// A peer that is silent for this long is no longer reported: it is known to be dead, or removed.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 
-/// What a node tells the voters every [`Timings::beat`]. It enters no log.
+/// The heartbeat that a node sends to the voters every [`Timings::beat`]. It never enters the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The name of its Node.
+    /// The sender's node name.
     pub from: String,
-    /// Whether it can run pods, in its own opinion.
+    /// Whether the sender considers itself able to run pods.
     pub ready: bool,
-    /// The nodes that it has heard, and how long ago the last time was.
+    /// The time since the sender last heard from each peer.
     pub hears: BTreeMap<String, Duration>,
 }
 
-/// The nodes that this one hears.
+/// One node's record of last contact with its peers.
 #[derive(Debug, Clone)]
 pub struct PeerTracker {
     timings: Timings,
@@ -28,19 +28,18 @@ pub struct PeerTracker {
 }
 
 impl PeerTracker {
-    /// Nobody has been heard yet.
     #[must_use]
     pub fn new(timings: Timings) -> Self {
         Self { timings, heard: BTreeMap::new(), last_beat: None }
     }
 
-    /// Something came from a node: its beat, or its answer to ours.
+    /// Records a peer's heartbeat or heartbeat response.
     pub fn hear(&mut self, from: &str, now: Duration) {
         self.heard.insert(from.to_owned(), now);
     }
 
-    /// The beat to send now. One that is late by more than [`Timings::stall`] speaks of nobody: this node was stopped, and does
-    /// not know who spoke meanwhile.
+    /// Builds the next heartbeat. One that is more than [`Timings::stall`] late lists no peers, because this node was paused and its
+    /// records are unreliable.
     pub fn beat(&mut self, from: &str, ready: bool, now: Duration) -> Heartbeat {
         let patience = self.timings.beat.saturating_add(self.timings.stall);
         let on_time = self.last_beat.is_none_or(|last| now.saturating_sub(last) <= patience);
@@ -54,13 +53,13 @@ impl PeerTracker {
         Heartbeat { from: from.to_owned(), ready, hears: ages.collect() }
     }
 
-    /// When a node was heard last.
+    /// The time of last contact with a node.
     #[must_use]
     pub fn last(&self, node: &str) -> Option<Duration> {
         self.heard.get(node).copied()
     }
 
-    /// How many of these nodes have been heard lately.
+    /// Counts the given nodes that were heard from recently.
     #[must_use]
     pub fn count<'a>(&self, of: impl Iterator<Item = &'a str>, now: Duration) -> usize {
         let lately = |at: &Duration| now.saturating_sub(*at) < self.timings.silence;

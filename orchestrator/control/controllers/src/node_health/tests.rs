@@ -1,4 +1,4 @@
-//! Nodes that beat over a network of cardboard, and a leader that judges them. Time is virtual, in milliseconds.
+//! Failure detector tests over a simulated network. Time is virtual, in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,33 +33,33 @@ fn node(name: &str, ready: &str, expelled: bool) -> Node {
     node
 }
 
-/// What goes from one node to another.
+/// A message between two nodes.
 struct Message {
     at: u64,
     from: usize,
     to: usize,
-    /// The answer to a beat, which is heard but is none.
+    /// Whether this is a heartbeat response, which counts as contact but not as a heartbeat.
     is_answer: bool,
 }
 
-/// Whether the network brings a message to its end.
+/// Decides whether a message is delivered.
 type DeliveryFilter = Box<dyn FnMut(Message) -> bool>;
 
-/// `nodes` machines, of which the first `voters` are voters and the very first leads.
+/// A simulated cluster. The first `voters` nodes are voters, and the first node is the leader.
 struct Fixture {
     voters: usize,
     hearings: Vec<PeerTracker>,
     health: NodeHealth,
-    /// Off: neither beats nor hears.
+    /// Powered-off nodes, which neither send nor receive.
     off: BTreeSet<usize>,
-    /// The leader does nothing.
+    /// Whether the leader is paused.
     stopped: bool,
     arrives: DeliveryFilter,
     now: u64,
-    /// Every change of a life.
+    /// Every liveness transition.
     log: Vec<(u64, String, Liveness)>,
     lives: BTreeMap<String, Liveness>,
-    /// How many of them were deaths that cost a node its pods.
+    /// The number of deaths that cost a node its pods.
     falls: usize,
 }
 
@@ -145,7 +145,7 @@ impl Fixture {
     }
 }
 
-/// A sequence of numbers that looks random.
+/// A seeded pseudo-random number generator.
 fn random(seed: u64) -> impl FnMut() -> u64 {
     let mut state = seed.wrapping_mul(2).wrapping_add(0x9e37_79b9_7f4a_7c15);
     move || {
@@ -157,7 +157,7 @@ fn random(seed: u64) -> impl FnMut() -> u64 {
 }
 
 #[test]
-fn dead_node_is_found_within_four_and_a_quarter_seconds() {
+fn dead_node_is_detected_within_4250_ms() {
     for (nodes, voters) in [(2, 1), (3, 3), (5, 3), (7, 5)] {
         for phase in (0..300).step_by(10) {
             let mut room = Fixture::new(nodes, voters);
@@ -172,7 +172,7 @@ fn dead_node_is_found_within_four_and_a_quarter_seconds() {
 }
 
 #[test]
-fn new_leader_waits_one_silence_before_it_calls_anyone_dead() {
+fn new_leader_waits_full_timeout_before_declaring_nodes_dead() {
     let mut room = Fixture::new(5, 3);
     room.off.insert(4);
     room.run(3_400);
@@ -182,7 +182,7 @@ fn new_leader_waits_one_silence_before_it_calls_anyone_dead() {
 }
 
 #[test]
-fn leader_that_was_stopped_forgets_whom_it_did_not_hear() {
+fn paused_leader_discards_missed_heartbeats() {
     let mut room = Fixture::new(5, 3);
     room.run(10_000);
     room.stopped = true;
@@ -192,7 +192,7 @@ fn leader_that_was_stopped_forgets_whom_it_did_not_hear() {
     assert_eq!(room.log, []);
 }
 
-/// 200 nodes, of which so many have been heard only every 2.1 s for a while, and the last has just fallen silent.
+/// Creates 200 nodes, of which `nodes` deliver a heartbeat only every 2.1 s, and the last has just gone silent.
 fn room_with_late(nodes: usize) -> Fixture {
     let mut room = Fixture::new(200, 1);
     room.run(5_000);
@@ -203,7 +203,7 @@ fn room_with_late(nodes: usize) -> Fixture {
 }
 
 #[test]
-fn while_many_are_heard_late_a_silent_node_is_waited_for_but_not_for_ever() {
+fn congestion_extends_timeout_up_to_a_limit() {
     let mut room = room_with_late(32);
     room.run(34_000);
     assert_eq!(room.log, []);
@@ -212,7 +212,7 @@ fn while_many_are_heard_late_a_silent_node_is_waited_for_but_not_for_ever() {
 }
 
 #[test]
-fn jam_is_over_when_nobody_has_been_late_for_a_while() {
+fn congestion_ends_after_late_heartbeats_stop() {
     let mut room = room_with_late(32);
     room.arrives = Box::new(|_| true);
     room.run(11_500);
@@ -220,7 +220,7 @@ fn jam_is_over_when_nobody_has_been_late_for_a_while() {
 }
 
 #[test]
-fn few_who_are_late_are_no_jam_and_nor_is_a_rack_that_dies_or_returns() {
+fn few_late_nodes_or_rack_outage_are_not_congestion() {
     let mut room = room_with_late(31);
     room.run(4_250);
     assert_eq!(room.died(), ["n199"]);
@@ -233,7 +233,7 @@ fn few_who_are_late_are_no_jam_and_nor_is_a_rack_that_dies_or_returns() {
 }
 
 #[test]
-fn node_that_only_the_leader_does_not_hear_lives() {
+fn node_unreachable_only_from_leader_stays_alive() {
     let mut room = Fixture::new(3, 3);
     room.run(5_000);
     room.arrives = Box::new(|it| (it.from, it.to) != (1, 0));
@@ -242,7 +242,7 @@ fn node_that_only_the_leader_does_not_hear_lives() {
 }
 
 #[test]
-fn node_that_was_stopped_testifies_against_nobody() {
+fn paused_node_does_not_report_stale_observations() {
     let mut room = Fixture::new(3, 3);
     room.run(5_000);
     // n2 is stopped for a minute, and then n1 is silent for 2 s: n2's old table must not confirm that.
@@ -257,7 +257,7 @@ fn node_that_was_stopped_testifies_against_nobody() {
 }
 
 #[test]
-fn more_than_half_silent_at_once_kills_nobody_and_those_who_stay_away_die_after_it() {
+fn majority_outage_defers_death_until_it_ends() {
     let mut room = Fixture::new(10, 3);
     room.run(10_000);
     for index in 4..10 {
@@ -275,7 +275,7 @@ fn more_than_half_silent_at_once_kills_nobody_and_those_who_stay_away_die_after_
 }
 
 #[test]
-fn exactly_half_silent_is_no_storm() {
+fn exactly_half_silent_is_not_a_majority_outage() {
     let mut room = Fixture::new(4, 3);
     room.run(5_000);
     room.off.extend([1, 3]);
@@ -284,7 +284,7 @@ fn exactly_half_silent_is_no_storm() {
 }
 
 #[test]
-fn node_that_returns_is_on_probation_and_longer_each_time() {
+fn returning_node_probation_grows_with_each_failure() {
     let mut room = Fixture::new(3, 3);
     let mut probations = Vec::new();
     for _ in 0..4 {
@@ -304,7 +304,7 @@ fn node_that_returns_is_on_probation_and_longer_each_time() {
 }
 
 #[test]
-fn beat_that_slips_through_is_no_return() {
+fn sporadic_heartbeats_do_not_end_probation() {
     let mut room = Fixture::new(3, 3);
     room.run(5_000);
     room.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(2_400));
@@ -316,7 +316,7 @@ fn beat_that_slips_through_is_no_return() {
 }
 
 #[test]
-fn what_an_earlier_leader_found_holds_until_the_node_is_heard() {
+fn previous_leader_assessment_holds_until_heartbeat() {
     let now = ms(50_000);
     let mut health = NodeHealth::new(Timings::default(), "n0", now);
     health.observe("n0", Some(&node("n0", "True", false)), now);
@@ -335,7 +335,7 @@ fn what_an_earlier_leader_found_holds_until_the_node_is_heard() {
 }
 
 #[test]
-fn node_that_says_for_long_that_it_is_not_ready_is_known_for_it() {
+fn prolonged_not_ready_is_flagged() {
     let mut room = Fixture::new(2, 1);
     room.health.observe("n1", Some(&node("n1", "False", false)), ms(room.now));
     room.run(299_000);
@@ -345,7 +345,7 @@ fn node_that_says_for_long_that_it_is_not_ready_is_known_for_it() {
 }
 
 #[test]
-fn cluster_of_one_has_nothing_to_look_after() {
+fn single_node_cluster_schedules_no_health_check() {
     let room = Fixture::new(1, 1);
     assert_eq!(room.health.next_look(), None);
 }
@@ -361,17 +361,16 @@ fn removed_node_is_forgotten() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// One message in five is lost, and each node is now and then silent for 2 s: nobody dies of it. What chance adds to a silence
-    /// is bounded here, because without a bound it would at some seed be as long as a death: no more than nine beats in a row
-    /// are lost, and a silence, which takes seven, begins only where at most two are.
+    /// With 20 % message loss and occasional 2 s pauses, no node is declared dead. Loss is bounded, or some seed would exceed the timeout:
+    /// at most nine consecutive heartbeats are lost, and a pause (seven) starts only after at most two losses.
     #[test]
-    fn loss_and_short_silences_kill_nobody(seed: u64, nodes in 3..8_usize, voters in 2..4_usize) {
+    fn packet_loss_and_short_pauses_cause_no_false_deaths(seed: u64, nodes in 3..8_usize, voters in 2..4_usize) {
         const AT_ONCE: u64 = 9;
         const IN_A_SILENCE: u64 = 2_000_u64.div_ceil(BEAT);
         let mut room = Fixture::new(nodes, voters);
         let mut draw = random(seed);
         let mut silent_until = vec![0_u64; nodes];
-        // Beats in a row that did not come from one to another.
+        // Consecutive lost heartbeats, by sender and receiver.
         let mut lost = vec![vec![0_u64; nodes]; nodes];
         room.arrives = Box::new(move |Message { at, from, to, is_answer }| {
             let has_room = lost[from].iter().all(|lost| lost + IN_A_SILENCE <= AT_ONCE);
@@ -392,9 +391,9 @@ proptest! {
         prop_assert!(room.died().is_empty(), "{:?}", room.log);
     }
 
-    /// The same, and a node dies: it is found.
+    /// A dead node is detected despite 20 % message loss.
     #[test]
-    fn death_is_found_despite_loss(seed: u64, nodes in 2..8_usize) {
+    fn dead_node_is_detected_despite_packet_loss(seed: u64, nodes in 2..8_usize) {
         let mut room = Fixture::new(nodes, 3.min(nodes));
         let mut draw = random(seed);
         room.arrives = Box::new(move |_| !draw().is_multiple_of(5));
@@ -404,9 +403,9 @@ proptest! {
         prop_assert_eq!(room.died(), [name(nodes - 1)]);
     }
 
-    /// Whoever is silent when, the leader never calls dead more than half of those it did not call dead before, at once.
+    /// One check never declares more than half of the previously non-dead nodes dead, for any failure pattern.
     #[test]
-    fn no_look_kills_more_than_half(seed: u64, nodes in 3..12_usize) {
+    fn one_check_declares_at_most_half_of_nodes_dead(seed: u64, nodes in 3..12_usize) {
         let mut room = Fixture::new(nodes, 3);
         let mut draw = random(seed);
         for _ in 0..60 {

@@ -1,50 +1,49 @@
-//! Every default timing of node lifecycle, with its reason.
+//! Node heartbeat intervals and failure detection timeouts, with their rationale.
 //!
-//! What they add up to, for a machine that dies at the worst moment: 3.5 s of silence, up to 0.3 s until another node's beat says
-//! the same, up to 0.25 s until the leader looks, and four commits (taint, eviction, replacement, binding). That is under the
-//! 5 s which the simulator holds it to. If the leader died with it, an election (under 1 s) comes before, and the new leader has to hear
-//! for itself who is silent; the sum is under 8 s. An eviction delay replaces the 3.5 s in these sums.
+//! Worst-case failover takes a 3.5 s timeout, up to 0.3 s for a peer's confirming heartbeat, up to 0.25 s until the leader's next check,
+//! and four commits (taint, eviction, replacement, binding). That is under the 5 s that the simulator enforces. If the leader fails too, an
+//! election (under 1 s) comes first and the new leader restarts the timeout, for a total under 8 s. An eviction delay replaces the 3.5 s in
+//! these sums.
 
 use std::time::Duration;
 
-/// How node lifecycle is timed. All of it is monotonic time.
+/// Node lifecycle timings, all in monotonic time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// A node says this often that it lives. In the 1.5 s that [`Timings::silence`] leaves after a hiccup of 2 s there are five
-    /// beats: where one message in five is lost, all five are lost once in 3,000 times, and on the way to a second
-    /// node too once in ten million. Ten small messages a second to each voter cost less than the store's own heartbeats.
+    /// Heartbeat interval. After a 2 s pause, five heartbeats fit in the remaining 1.5 s of [`Timings::silence`]. At 20 % loss, all five
+    /// are lost once in 3,000 times, and also lost to a second node once in ten million. Ten small messages per second to each voter cost
+    /// less than the store's own heartbeats.
     pub beat: Duration,
-    /// A node that was not heard for this long is taken for dead, if others agree. Long enough for a pause of 2 s
-    /// and for an election; short enough that traffic avoids the node within 5 s. Longer pauses are covered by the cluster's
-    /// [eviction delay](super::eviction_delay).
+    /// Heartbeat timeout, after which a node is declared dead if its peers agree. Long enough for a 2 s pause or an election; short enough
+    /// that traffic avoids the node within 5 s. Longer pauses are covered by the cluster's [eviction delay](super::eviction_delay).
     pub silence: Duration,
-    /// A leader that has no word of others about a silent node, though some could have heard it, waits this long for one. Three
-    /// silences: those who could tell are heard again or dead themselves by then.
+    /// Maximum wait for peer confirmation when a silent node has witnesses but none is reporting. After three timeouts, the witnesses have
+    /// recovered or are dead themselves.
     pub alone: Duration,
-    /// What takes the place of [`Timings::silence`] while many nodes are heard late. Ten silences: about what Kubernetes always waits,
-    /// and all that those gain who are late on purpose.
+    /// Replaces [`Timings::silence`] while many heartbeats are late. Ten timeouts: about Kubernetes' fixed grace period, and the most that
+    /// deliberately late nodes can gain.
     pub jam: Duration,
-    /// A node that was not heard for this long counts as silent when it is asked whether many are at once. Half of
-    /// [`Timings::silence`]: those who fall silent together are seen as together, whatever their beats' phases.
+    /// The time after which a node counts as overdue in mass-outage detection. Half of [`Timings::silence`], so that simultaneous failures
+    /// are seen together regardless of heartbeat phase.
     pub quiet: Duration,
-    /// The leader looks at its table this often. Nothing is sent for it.
+    /// The leader's health check interval. A check sends no messages.
     pub look: Duration,
-    /// A leader whose look is later than this was itself stopped, and what it did not hear meanwhile says nothing. Shorter than
-    /// [`Timings::quiet`], so that its own pause alone never makes anybody silent; longer than a busy machine's scheduling takes.
+    /// A check delayed by more than this means that the leader was paused, so missed heartbeats are disregarded. Shorter than
+    /// [`Timings::quiet`], so that a pause alone never makes a node overdue; longer than scheduling latency on a busy machine.
     pub stall: Duration,
-    /// A node that has been dead for this long loses its pods whose volumes are replicated. One that is only cut off kills them when it has
-    /// not heard the voters for a [`Timings::silence`], about when it is taken for dead; this is its time for that, also on a busy machine.
+    /// The time after which a dead node's pods with replicated volumes fail over. A partitioned node kills them after [`Timings::silence`]
+    /// without contact with the voters, about when it is declared dead; this gives it time to do so, even under load.
     pub given_up: Duration,
-    /// A node that was dead must be heard for this long before pods come to it again: it has finished what it had to
-    /// end by then, and one beat that slipped through is no return.
+    /// The time for which a recovered node must send heartbeats before it gets pods again. By then it has finished terminating old pods,
+    /// and a stray heartbeat is not mistaken for recovery.
     pub probation: Duration,
-    /// Each death within [`Timings::flap_memory`] doubles the probation up to this. Longer would punish a machine that was
-    /// rebooted five times by hand.
+    /// The cap on the probation, which doubles with each failure within [`Timings::flap_memory`]. More would penalize a machine that was
+    /// manually rebooted five times.
     pub probation_max: Duration,
-    /// A node that lived this long starts again with the shortest probation.
+    /// The time without a failure after which the probation resets to its minimum.
     pub flap_memory: Duration,
-    /// A node that is heard, and says that it is not ready, keeps its pods for this long: they mostly run. Kubernetes'
-    /// default tolerations give the same 300 s.
+    /// The time for which a reachable but NotReady node keeps its pods, which usually still run. Matches Kubernetes' default toleration of
+    /// 300 s.
     pub unready: Duration,
 }
 
@@ -74,7 +73,7 @@ impl Timings {
         delay.saturating_sub(self.silence)
     }
 
-    /// Everything that races a machine's speed, this many times slower: for emulated machines.
+    /// Multiplies all timings that depend on machine speed by `factor`, for emulated machines.
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {
         let factor = factor.max(1);

@@ -1,4 +1,4 @@
-//! The conditions of a Node that the cluster writes for it: when it is not heard it cannot.
+//! Node conditions that the control plane sets on behalf of an unreachable node.
 
 use podium_types::k8s::api::core::v1::{Node, NodeCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -10,7 +10,7 @@ use crate::node_health::{Liveness, NodeAssessment};
 use crate::object::Typed;
 use podium_types::Step;
 
-/// What a node says of itself; nobody knows while it is silent.
+/// The self-reported conditions, which become Unknown while the node is silent.
 const OWN_WORD: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 const REASON: &str = "NodeStatusUnknown";
 const MESSAGE: &str = "Kubelet stopped posting node status.";
@@ -21,7 +21,7 @@ pub fn of<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     node.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == kind)
 }
 
-/// Its condition `Ready`.
+/// A node's `Ready` condition.
 #[must_use]
 pub fn ready(node: &Node) -> Option<&NodeCondition> {
     of(node, "Ready")
@@ -33,7 +33,7 @@ pub fn is(node: &Node, kind: &str, status: &str) -> bool {
     of(node, kind).is_some_and(|condition| condition.status == status)
 }
 
-/// The step that makes the conditions say what the judgement does, if they do not.
+/// The step that aligns the conditions with the health assessment, if they differ.
 pub(super) fn correct(
     key: &ObjectKey,
     node: &Node,
@@ -54,7 +54,7 @@ pub(super) fn correct(
                 .for_each(|condition| set(condition, "Unknown", (REASON, MESSAGE), now));
         }
         Liveness::Alive | Liveness::Returning if !is(node, "Ready", "Unknown") => return None,
-        // The rest of its word follows from the node itself.
+        // The node restores its other conditions itself.
         Liveness::Alive | Liveness::Returning => {
             let ready = all.iter_mut().find(|condition| condition.type_ == "Ready")?;
             if judgement.ready {
@@ -67,7 +67,7 @@ pub(super) fn correct(
     Some(super::patch(key, node, Some("status"), ("status", &json!({"conditions": all}))))
 }
 
-/// The step that takes the word of a silent machine that it is ready, if it says so. When it is heard again it says so anew.
+/// The step that sets a silent Machine's Ready condition to Unknown. The machine restores it on recovery.
 pub(super) fn machine_unknown(
     world: &Cache,
     name: &str,
@@ -84,7 +84,7 @@ pub(super) fn machine_unknown(
     *ready = Condition {
         status: "Unknown".to_owned(),
         reason: REASON.to_owned(),
-        message: "The machine is silent.".to_owned(),
+        message: "The machine stopped sending heartbeats.".to_owned(),
         last_transition_time: Time(now.wall),
         ..ready.clone()
     };

@@ -1,4 +1,4 @@
-//! The label that shows who votes, as `kubectl get nodes` draws it. Nothing is decided by it.
+//! Control-plane role label on voters, shown by `kubectl get nodes`. It is informational.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Machine, ObjectKey, Step};
@@ -6,10 +6,10 @@ use serde_json::json;
 
 use crate::cache::Cache;
 
-/// Kubernetes' name for those that keep the cluster's state.
+/// The Kubernetes label for control-plane nodes.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
-/// The step that gives a node the label or takes it, as its machine says whether it votes.
+/// The step that adds or removes the label according to the Machine's voter status.
 pub(super) fn correct(world: &Cache, key: &ObjectKey, node: &Node) -> Option<Step> {
     let votes = world.named::<Machine>("", &key.name)?.status.as_ref()?.voter?;
     let labels = node.metadata.labels.as_ref();

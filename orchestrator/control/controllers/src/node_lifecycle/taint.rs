@@ -1,4 +1,4 @@
-//! The taints that a node's state gives it. Pods that tolerate them may say so; that is why they are taints.
+//! Taints derived from node state (Kubernetes' taint nodes by condition). Using taints lets pods opt out with tolerations.
 
 use podium_types::k8s::api::core::v1::{Node, Taint};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -9,9 +9,9 @@ use super::condition;
 use crate::node_health::{Liveness, NodeAssessment};
 use podium_types::Step;
 
-/// The node is not heard.
+/// The node has stopped sending heartbeats.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// The node says that it cannot run pods.
+/// The node reports that it cannot run pods.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 /// The node is cordoned.
 pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
@@ -27,12 +27,12 @@ pub(crate) const NO_EXECUTE: &str = "NoExecute";
 
 type TaintKey = (&'static str, &'static str);
 
-/// The taints that pods have to leave for.
+/// A node's `NoExecute` taints.
 pub fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
     all(node).filter(|taint| taint.effect == NO_EXECUTE)
 }
 
-/// Whether a node has been taken for dead.
+/// Whether a node has been declared dead.
 pub fn is_dead(node: &Node) -> bool {
     no_execute(node).any(|taint| taint.key == UNREACHABLE)
 }
@@ -49,7 +49,7 @@ fn is_ours(taint: &Taint) -> bool {
         && matches!(taint.effect.as_str(), NO_SCHEDULE | NO_EXECUTE)
 }
 
-/// The step that gives a node the taints that it has to have, if it has others of ours.
+/// The step that updates a node's managed taints, if they differ from the desired ones.
 pub(super) fn correct(
     key: &ObjectKey,
     node: &Node,
@@ -88,7 +88,7 @@ fn wanted(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
         Some(Liveness::Doubted) => wanted.push((UNREACHABLE, NO_SCHEDULE)),
         Some(Liveness::Alive) | None => {
             let long = judgement.is_some_and(|judgement| judgement.long_unready);
-            // Nobody judges: what an earlier leader found stands.
+            // Without a health assessment, keep the previous leader's.
             let unjudged = judgement.is_none() && condition::is(node, "Ready", "Unknown");
             let stays = is_dead(node);
             match condition::ready(node).map(|ready| ready.status.as_str()) {
@@ -97,7 +97,7 @@ fn wanted(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
                     wanted.push((UNREACHABLE, NO_SCHEDULE));
                     wanted.extend(stays.then_some((UNREACHABLE, NO_EXECUTE)));
                 }
-                // It is heard, and its condition is about to say so.
+                // Heartbeats have resumed, and the condition is about to be updated.
                 Some("Unknown") => {}
                 Some(_) | None => {
                     wanted.push((NOT_READY, NO_SCHEDULE));

@@ -1,4 +1,4 @@
-//! An Event as controllers see it: how often it was told, and when last. There are more of them than of anything else.
+//! Compact cached form of an Event, the most numerous kind: only its count and last occurrence.
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -6,12 +6,12 @@ use serde::Deserialize;
 use super::{Metadata, StoredMetadata};
 use crate::cache::Interner;
 
-/// See the module.
+/// A cached Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event {
-    /// How often it occurred.
+    /// The number of occurrences.
     pub count: i64,
-    /// When it last did; the epoch if nothing says so.
+    /// The time of the last occurrence; the epoch if unknown.
     pub last: Timestamp,
 }
 

@@ -1,6 +1,6 @@
-//! What is kept of any object's metadata: who it is, whose it is, and whether it is going.
+//! Cached subset of `ObjectMeta`: identity, ownership and deletion state.
 //!
-//! Annotations are not kept. A controller that needs one finds it in its typed view, and a pod's cost is read with the pod.
+//! Annotations are not kept. Controllers read them from the typed view, and a pod's deletion cost is decoded with the pod.
 
 use std::sync::Arc;
 
@@ -10,43 +10,39 @@ use serde::{Deserialize, Serialize};
 use crate::cache::Interner;
 use crate::selector::Labels;
 
-/// See the module.
+/// The cached metadata of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metadata {
-    /// Empty if it has none.
+    /// Empty if the object has no UID.
     pub uid: Arc<str>,
-    /// Its labels.
     pub labels: Arc<Labels>,
-    /// Its `ownerReferences`.
+    /// `ownerReferences`.
     pub owners: Arc<Vec<OwnerReference>>,
-    /// Its finalizers.
     pub finalizers: Vec<String>,
-    /// When it was created; the epoch if that is not recorded.
+    /// `creationTimestamp`; the epoch if unset.
     pub created: Timestamp,
-    /// How often its spec was changed.
     pub generation: Option<i64>,
-    /// Whether it has been deleted, and only its finalizers or its grace period keep it.
+    /// Whether the object is deleted and waiting for its finalizers or grace period.
     pub terminating: bool,
     /// `deletionGracePeriodSeconds`.
     pub grace_seconds: Option<i64>,
 }
 
-/// One owner of an object, as the API spells it.
+/// An entry of `ownerReferences`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OwnerReference {
-    /// `apps/v1`.
+    /// For example `apps/v1`.
     pub api_version: String,
-    /// `ReplicaSet`.
+    /// For example `ReplicaSet`.
     pub kind: String,
-    /// Its name, in the namespace of the object or in none.
+    /// The owner's name. The owner is in the dependent's namespace or cluster-scoped.
     pub name: String,
-    /// Its uid.
     pub uid: Arc<str>,
-    /// Whether it manages the object.
+    /// Whether the owner is the managing controller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub controller: Option<bool>,
-    /// Whether its deletion in the foreground waits for the object.
+    /// Whether the owner's foreground deletion waits for the dependent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block_owner_deletion: Option<bool>,
 }
@@ -58,7 +54,6 @@ impl Metadata {
         self.owners.iter().find(|owner| owner.controller == Some(true))
     }
 
-    /// Whether it has this finalizer.
     #[must_use]
     pub fn has_finalizer(&self, finalizer: &str) -> bool {
         self.finalizers.iter().any(|present| present == finalizer)
@@ -78,7 +73,7 @@ impl Metadata {
     }
 }
 
-/// `metadata` as it is stored, as far as it is read.
+/// The decoded subset of the stored `metadata`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct StoredMetadata {
@@ -103,12 +98,12 @@ struct Annotations {
 }
 
 impl StoredMetadata {
-    /// How many pods of a Job's index have failed before this one.
+    /// The number of earlier failures of this pod's Job index.
     pub(crate) fn index_failures(&self) -> Option<u32> {
         self.annotations.as_ref()?.index_failures.as_ref()?.parse().ok()
     }
 
-    /// What the user says that deleting the object would cost.
+    /// The value of the pod deletion cost annotation.
     pub(crate) fn deletion_cost(&self) -> Option<i64> {
         self.annotations.as_ref()?.deletion_cost.as_ref()?.parse().ok()
     }

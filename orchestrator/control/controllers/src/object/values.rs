@@ -1,4 +1,4 @@
-//! The values of a ConfigMap or a Secret. Few are ever looked at here, so they stay the store's own bytes until then.
+//! Lazily decoded ConfigMap and Secret data. Few are ever inspected, so the cache shares the store's bytes.
 
 use std::sync::OnceLock;
 
@@ -6,11 +6,11 @@ use bytes::Bytes;
 use podium_types::names::derived;
 use serde_json::{Map, Value};
 
-/// See the module.
+/// The data of a ConfigMap or Secret.
 #[derive(Debug)]
 pub struct Values {
     stored: Bytes,
-    /// Made once: a hundred workloads may ask at each of their changes.
+    /// Cached, because many workloads may request it on every change.
     digest: OnceLock<String>,
 }
 
@@ -19,7 +19,7 @@ impl Values {
         Self { stored, digest: OnceLock::new() }
     }
 
-    /// The fields of the object that hold them.
+    /// The `data` and `binaryData` fields.
     pub(crate) fn fields(&self) -> Value {
         let mut fields: Map<_, _> = serde_json::from_slice(&self.stored).unwrap_or_default();
         fields.retain(|field, _| field == "data" || field == "binaryData");

@@ -1,4 +1,4 @@
-//! Reading a [`Pod`] from its stored form, without making the API's whole type on the way.
+//! Decoding of a [`Pod`] from stored JSON, without building the full API type.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,10 +23,7 @@ use crate::scheduler;
 use crate::selector::Labels;
 
 impl Pod {
-    /// Reads a pod.
-    ///
-    /// # Errors
-    /// When it does not have the shape of one.
+    /// Decodes a pod. Fails if the JSON is not a well-formed Pod.
     pub(crate) fn decode(
         key: &Arc<ObjectKey>,
         revision: u64,
@@ -80,7 +77,7 @@ impl Pod {
 }
 
 impl Spec {
-    /// That of the pods which a template makes.
+    /// Decodes the spec of a pod template.
     pub(crate) fn of_template(template: &serde_json::Value) -> Option<Self> {
         let text = template["spec"].to_string();
         let spec: StoredSpec = serde_json::from_str(&text).ok()?;
@@ -106,7 +103,7 @@ fn record(metadata: &StoredMetadata, status: &StoredStatus) -> PodHistory {
 /// The name and the uid of a pod.
 type PodId<'a> = (&'a str, &'a Arc<str>);
 
-/// Most pods have volumes, and few have claims: the text of the others is not parsed.
+/// Extracts the pod's PVCs. Most pods have volumes but no PVCs, so a substring check skips the parsing.
 fn claims(volumes: &str, (pod, uid): PodId<'_>) -> Result<Vec<ClaimUse>, serde_json::Error> {
     if !volumes.contains("\"persistentVolumeClaim\"") && !volumes.contains("\"ephemeral\"") {
         return Ok(Vec::new());
@@ -119,7 +116,7 @@ fn claims(volumes: &str, (pod, uid): PodId<'_>) -> Result<Vec<ClaimUse>, serde_j
         Some(ClaimUse { name: storage::claim_name(pod, volume)?, made })
     };
     let mut claims: Vec<ClaimUse> = volumes.iter().filter_map(claim).collect();
-    // Of two with one name, the one that makes the claim stays.
+    // Of two entries with the same name, keep the ephemeral one.
     claims.sort_by(|first, second| second.cmp(first));
     claims.dedup_by(|later, first| later.name == first.name);
     Ok(claims)
@@ -135,7 +132,7 @@ fn phase(text: &str) -> Phase {
     }
 }
 
-/// Whether a pod is ready, with the time if that is known, and why it is on no node.
+/// Extracts readiness, with its transition time if known, and any scheduling failure.
 fn judge(conditions: Vec<Condition<'_>>) -> (Option<Option<Timestamp>>, Option<Unschedulable>) {
     let (mut ready, mut refusal) = (None, None);
     for condition in conditions {
@@ -157,7 +154,7 @@ fn addresses(one: Option<String>, all: Option<Vec<PodIp>>) -> Vec<String> {
     if all.is_empty() { one.into_iter().collect() } else { all }
 }
 
-/// The stored form, as far as it is read.
+/// The decoded subset of a stored Pod.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct StoredPod {
@@ -167,7 +164,7 @@ struct StoredPod {
     status: Option<StoredStatus>,
 }
 
-/// As the API has it, with as many fields.
+/// The decoded subset of `PodSpec`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct StoredSpec {
@@ -254,7 +251,7 @@ struct Condition<'a> {
 }
 
 impl StoredSpec {
-    /// `text` is what it was read from.
+    /// Builds the cached spec. `text` is the JSON that `self` was decoded from.
     fn read(
         &self,
         text: &str,
@@ -280,7 +277,8 @@ impl StoredSpec {
         })
     }
 
-    /// While it is resized, a container takes the most of what it has, was granted, and can hope to get.
+    /// Computes the pod's requests. During an in-place resize, a container counts with the maximum of its actual, allocated and (if
+    /// feasible) desired resources.
     fn needs(&self, status: &StoredStatus, is_infeasible: bool) -> PodRequests {
         let takes = |container: &Container,
                      statuses: Option<&Vec<ContainerStatus>>,

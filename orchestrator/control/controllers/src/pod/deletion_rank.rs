@@ -1,11 +1,10 @@
-//! Which pods go first when there are too many: those whose loss is felt least.
+//! Pod ranking for scale-down: the least valuable pods are deleted first.
 //!
-//! The order is Kubernetes': not on a node before placed; pending before running; not ready before ready; lower
-//! `pod-deletion-cost` first; from nodes with more of the same workload first; ready for a shorter time first; more
-//! restarts first; younger first. The name decides what is left, so the order is total.
+//! The order is Kubernetes': unscheduled before scheduled; pending before running; not ready before ready; lower `pod-deletion-cost`; more
+//! pods of the same workload on the node; ready for less time; more restarts; newer. The name breaks ties, so the order is total.
 //!
-//! A [`DeletionRank`] is all of that but the crowd on the node, which is no matter of the pod alone. Tallies keep their pods in this order, so
-//! that those who go first are found without looking at all of them; [`first_to_go`] brings the crowds in.
+//! A [`DeletionRank`] covers everything except the per-node pod count, which depends on other pods. The cache keeps each pod group in this
+//! order to avoid full scans; [`first_to_go`] adds the per-node counts.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use podium_types::ObjectKey;
 use super::{Phase, Pod};
 use crate::cache::{NodeId, PodCounts};
 
-/// Smaller goes first. Pods that are not active come last: there is nothing to decide about them.
+/// A pod's deletion order, lowest first. Inactive pods sort last, since they are not candidates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeletionRank {
     standing: StateRank,
@@ -27,7 +26,7 @@ pub struct DeletionRank {
     node: Option<NodeId>,
 }
 
-/// What counts before the crowd on the node.
+/// The criteria that take precedence over the per-node pod count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StateRank {
     gone: bool,
@@ -65,9 +64,9 @@ impl DeletionRank {
     }
 }
 
-/// The `count` pods to delete first. `crowd` says how many pods of the same workload a node has.
+/// The `count` pods to delete first. `crowd` returns the workload's pod count on a node.
 ///
-/// Of each tally those are looked at that stand no better than its last one to go; where all run well, that is all of them.
+/// In each group, examines the first `count` pods and all that tie with the last of them. If all pods are healthy, that is the whole group.
 pub(crate) fn first_to_go<'a>(
     tallies: impl Iterator<Item = &'a PodCounts>,
     count: usize,

@@ -1,4 +1,4 @@
-//! What of a pod's spec controllers decide by. Pods of one template have the same, and share it.
+//! Cached subset of `PodSpec`, shared between pods of the same template.
 
 use std::cmp::Ordering;
 use std::ops::Deref;
@@ -12,66 +12,62 @@ use serde::de::DeserializeOwned;
 
 use crate::selector::Labels;
 
-/// See the module.
+/// The pod spec fields that controllers use.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spec {
-    /// More important pods are placed first.
+    /// Pods with a higher priority are scheduled first.
     pub priority: i32,
-    /// Whether less important pods make room for it.
+    /// Whether the pod may preempt lower-priority pods.
     pub preempts: bool,
-    /// Who places it; empty for the cluster's own scheduler.
+    /// `schedulerName`; empty for the default scheduler.
     pub scheduler: String,
-    /// Whether somebody still has to allow that it is placed.
+    /// Whether the pod has scheduling gates.
     pub gated: bool,
-    /// What it takes of its node.
+    /// The pod's resource requests and host ports.
     pub needs: PodRequests,
-    /// The labels that its node must have.
     pub node_selector: Labels,
-    /// What else it wants of its node, and of other pods there.
+    /// Node affinity and inter-pod affinity.
     pub affinity: RawJson<Affinity>,
-    /// The taints that it bears.
     pub tolerations: RawJson<Vec<Toleration>>,
-    /// Over what it is to be spread.
+    /// `topologySpreadConstraints`.
     pub spread: RawJson<Vec<TopologySpreadConstraint>>,
-    /// Its ports that have names.
+    /// The named container ports.
     pub ports: Vec<Port>,
-    /// Its containers and sidecars.
+    /// The regular and sidecar containers.
     pub containers: Vec<LongRunningContainer>,
-    /// Its claims, each once.
+    /// The pod's PVCs, deduplicated.
     pub claims: Vec<ClaimUse>,
 }
 
-/// A claim that a pod has as a volume.
+/// A pod's reference to a PVC.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClaimUse {
-    /// Its name, in the pod's namespace.
+    /// The PVC's name, in the pod's namespace.
     pub name: String,
-    /// If it is made for the pod.
+    /// Set for a generic ephemeral volume.
     pub made: Option<EphemeralClaim>,
 }
 
-/// A claim that lives as long as its pod.
+/// A generic ephemeral volume: a PVC that lives as long as its pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EphemeralClaim {
-    /// Who owns it.
+    /// The UID of the owning pod.
     pub pod_uid: Arc<str>,
-    /// What it is made from, in JSON.
+    /// The `volumeClaimTemplate`, as JSON.
     pub template: String,
 }
 
 /// A container that runs as long as its pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LongRunningContainer {
-    /// Its name.
     pub name: String,
-    /// Its image, as the user wrote it.
+    /// The image reference, as written in the spec.
     pub image: String,
-    /// What it asks for.
     pub requests: Resources,
 }
 
 impl Spec {
-    /// The pods that must not be near it.
+    /// The required pod anti-affinity terms.
     pub(crate) fn shuns(&self) -> &[PodAffinityTerm] {
         let against = self.affinity.pod_anti_affinity.as_ref();
         let terms =
@@ -80,19 +76,17 @@ impl Spec {
     }
 }
 
-/// A port of a container, as Services name it.
+/// A named container port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
-    /// Its name.
     pub name: String,
     /// `TCP`, `UDP`, `SCTP`.
     pub protocol: String,
-    /// Its number.
     pub number: i32,
 }
 
-/// A part of an object that is compared by its text. Objects are stored as canonical JSON, so what is equal has equal text; the
-/// API's types have an order of neither kind.
+/// A value that is compared and ordered by its JSON text, because the API types have no ordering. Stored JSON is canonical, so equal values
+/// have equal text.
 #[derive(Debug, Clone, Default)]
 pub struct RawJson<T> {
     text: Option<Box<str>>,
@@ -100,7 +94,7 @@ pub struct RawJson<T> {
 }
 
 impl<T: Default + DeserializeOwned> RawJson<T> {
-    /// Absent and null are the default.
+    /// Decodes the value; absent or null gives the default.
     pub(super) fn read(text: Option<&str>) -> Result<Self, serde_json::Error> {
         let Some(text) = text else {
             return Ok(Self { text: None, value: T::default() });

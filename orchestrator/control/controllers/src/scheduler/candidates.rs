@@ -1,7 +1,7 @@
-//! The nodes of one pass, with what it has placed on them.
+//! Node snapshot for one scheduling cycle, including that cycle's placements.
 //!
-//! They stand in the order of their names, so that of two equally good ones the same is chosen wherever this is decided. The world's books
-//! are read where they are; only those of nodes that get a pod are copied.
+//! Nodes are sorted by name, so ties break deterministically. Their accounting is borrowed from the cache, and copied only for nodes that
+//! receive a pod.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,16 +15,16 @@ use crate::cache::{Cache, NodeId, NodeInfo, PodCounts};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, PodClass};
 
-/// One node.
+/// A candidate node.
 #[derive(Clone)]
 pub(super) struct Candidate<'a> {
     pub(super) book: &'a NodeInfo,
-    /// What is taken, once this pass has taken some.
+    /// The node's usage, once this cycle has changed it.
     usage: Option<Box<Usage>>,
 }
 
 impl Candidate<'_> {
-    /// What is taken of it, by this pass too.
+    /// The node's usage, including this cycle's placements.
     pub(super) fn usage(&self) -> &Usage {
         self.usage.as_deref().unwrap_or(&self.book.usage)
     }
@@ -33,7 +33,7 @@ impl Candidate<'_> {
         self.usage.get_or_insert_with(|| Box::new(self.book.usage.clone()))
     }
 
-    /// Whether a pod that needs this fits beside what is there.
+    /// Whether a pod with these requirements fits on the node.
     pub(super) fn fits(&self, needs: &PodRequests) -> bool {
         let (usage, offered) = (self.usage(), &self.book.allocatable);
         let pods = i64::try_from(usage.pods).unwrap_or(i64::MAX);
@@ -42,26 +42,26 @@ impl Candidate<'_> {
             && !self.port_taken(needs)
     }
 
-    /// Whether a port of the node that it needs is another pod's.
+    /// Whether a requested host port is already in use.
     pub(super) fn port_taken(&self, needs: &PodRequests) -> bool {
         let taken = &self.usage().host_ports;
         needs.host_ports.iter().any(|port| taken.keys().any(|taken| taken.conflicts(port)))
     }
 }
 
-/// All of them.
+/// All candidate nodes of a scheduling cycle.
 pub(super) struct Candidates<'a> {
     pub(super) world: &'a Cache,
     pub(super) nodes: Vec<Candidate<'a>>,
-    /// Where each node of the world's books stands in `nodes`.
+    /// Maps each cached node ID to its index in `nodes`.
     places: Vec<Option<u32>>,
-    /// How many pods of each likeness this pass has placed, by the places of their nodes.
+    /// The number of pods placed in this cycle, by pod group and node index.
     placed: BTreeMap<Arc<PodClass>, BTreeMap<usize, usize>>,
-    /// The same pods one by one, each with the place of its node.
+    /// Each pod placed in this cycle, with its node index.
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
     pub(super) shares: FairShares<'a>,
     pub(super) promises: AssumedBindings<'a>,
-    /// How many nodes and pods have been looked at: the work of the pass.
+    /// The number of nodes and pods examined, as a measure of the cycle's work.
     asked: Cell<usize>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Enters a placement.
+    /// Records a placement.
     pub(super) fn place(&mut self, pod: &'a Pod, node: usize) {
         self.nodes[node].usage_mut().take(&pod.spec.needs);
         self.shares.give(pod);
@@ -101,27 +101,27 @@ impl<'a> Candidates<'a> {
         *placed.entry(node).or_default() += 1;
     }
 
-    /// The place of a node.
+    /// The index of the node with this name.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.place_of(self.world.nodes().id(name)?)
     }
 
-    /// The same by its book.
+    /// The index of the node with this ID.
     pub(super) fn place_of(&self, id: NodeId) -> Option<usize> {
         self.places[id.index()].map(|place| place as usize)
     }
 
-    /// So many more have been looked at.
+    /// Adds to the work counter.
     pub(super) fn count(&self, asked: usize) {
         self.asked.set(self.asked.get() + asked);
     }
 
-    /// How many have been.
+    /// The number of nodes and pods examined so far.
     pub(super) fn asked(&self) -> usize {
         self.asked.get()
     }
 
-    /// Where the pods of these tallies are, and how many in each place.
+    /// Yields `(node index, pod count)` for these pod groups.
     pub(super) fn whereabouts<'t>(
         &self,
         tallies: impl Iterator<Item = &'t PodCounts>,
@@ -130,7 +130,7 @@ impl<'a> Candidates<'a> {
         nodes.filter_map(|(id, pods)| Some((self.place_of(id)?, pods)))
     }
 
-    /// The same for the pods that this pass has placed.
+    /// Yields `(node index, pod count)` for matching pods placed in this cycle.
     pub(super) fn placed(
         &self,
         like: impl Fn(&PodClass) -> bool,

@@ -1,4 +1,4 @@
-//! One pass: all lines of waiting pods, the most important and then the oldest pod first.
+//! Scheduling cycle: processes all queues of pending pods, by priority and then age.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -29,19 +29,18 @@ mod extender_pods;
 
 use extender_pods::ExtenderState;
 
-/// The most pods placed in one pass, and the most that are told why they are not, so that the first are bound before the last are thought
-/// about. What is left comes next: each of these writes brings on another pass.
+/// Maximum placements, and maximum failure reports, per cycle, so that the first pods are bound promptly. These writes trigger another
+/// cycle for the rest.
 const BATCH: usize = 1000;
 
-/// The most nodes and pods looked at in one pass, once it has come to anything: some milliseconds of work. What is
-/// left comes next, too. What is spent on pods that stay as they are does not count, or they would leave each pass one pod to place; a
-/// pass that has spent more on them may spend as much on the others.
+/// Maximum nodes and pods examined in a cycle that has made progress: a few milliseconds of work. Work on pods that remain unchanged is
+/// excluded, or they could limit each cycle to one placement. If that work exceeds the limit, the other pods get as much.
 const MOST_ASKED: usize = 100_000;
 
-/// When a pod's turn comes: the most important first, then that of the tenant with the smallest share, then the oldest.
+/// The queue sort key: highest priority, then the tenant with the smallest share, then the oldest pod.
 type QueueOrder<'a> = (Reverse<i32>, Option<i128>, &'a (Timestamp, Arc<ObjectKey>));
 
-/// What to do about all pods that are on no node.
+/// Runs one scheduling cycle over all pending pods.
 pub(super) fn plan(world: &Cache, now: Now) -> Plan {
     let mut pass = SchedulingCycle {
         candidates: Candidates::new(world),
@@ -71,7 +70,7 @@ pub(super) fn plan(world: &Cache, now: Now) -> Plan {
         let queue = &mut queues[index];
         let (_, _, (_, next_pod)) = turn;
         let _blame = blame(next_pod);
-        // Another line of its tenant may have been served meanwhile.
+        // The tenant's share may have grown through another of its queues.
         let is_later = queue.turn(&pass.candidates.shares) > Some(turn);
         if (is_later || pass.take(index, queue))
             && let Some(turn) = queue.turn(&pass.candidates.shares)
@@ -91,19 +90,19 @@ pub(super) fn plan(world: &Cache, now: Now) -> Plan {
     pass.finish()
 }
 
-/// What is left of a line.
+/// The remaining pods of one group of equivalent pending pods.
 struct Queue<'a> {
     likeness: &'a Arc<PodClass>,
     spec: &'a Arc<Spec>,
     line: &'a PodQueue,
-    /// Where its pods wait for extenders, if they need any.
+    /// The extender set that the pods need, if any.
     lane: Option<ExtenderChain>,
     left: usize,
     pods: Peekable<QueuedPod<'a>>,
 }
 
 impl<'a> Queue<'a> {
-    /// `None` for a line of another scheduler.
+    /// Returns `None` for another scheduler's pods.
     fn new(
         world: &Cache,
         (likeness, spec, line): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
@@ -122,26 +121,26 @@ impl<'a> Queue<'a> {
 struct SchedulingCycle<'a> {
     candidates: Candidates<'a>,
     now: Now,
-    /// Those that have pods left, by the index of their line.
+    /// The groups with pods remaining, by queue index.
     groups: BTreeMap<usize, PodGroup<'a>>,
-    /// What fits nowhere, whosever it is.
+    /// Specs known to be unschedulable in any namespace.
     refusals: BTreeMap<&'a Arc<Spec>, Unschedulable>,
     preemption: Preemption<'a>,
     docket: ExtenderState<'a>,
-    /// Each pod, and the place of its node.
+    /// Each placed pod with its node index.
     placed: Vec<(&'a Arc<Pod>, usize)>,
-    /// How many steps of the plan only tell a pod why not. They keep no other from being placed.
+    /// The number of steps that only report a failure. They do not count against the placement limit.
     told: usize,
     plan: Plan,
 }
 
 impl<'a> SchedulingCycle<'a> {
-    /// How much it has come to.
+    /// The number of placements and steps so far.
     fn done(&self) -> usize {
         self.placed.len() + self.plan.steps.len()
     }
 
-    /// Places the next pod of a line, or makes room for it; or says to all of them why not, and gives that nobody is left.
+    /// Places the queue's next pod or preempts for it. Otherwise marks all remaining pods unschedulable and returns `false`.
     fn take(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
         if queue.spec.gated {
             let message = "Scheduling is blocked due to non-empty scheduling gates".to_owned();
@@ -202,7 +201,7 @@ impl<'a> SchedulingCycle<'a> {
         self.reserve(pod, node);
     }
 
-    /// Has the claims of a pod bound for a node. The pod follows in a later pass.
+    /// Starts binding a pod's PVCs for a node. The pod is bound in a later cycle.
     fn prepare(&mut self, pod: &Pod, volumes: &Volumes<'a>, node: usize) {
         let preparation = volumes.prepare(&mut self.candidates, node, self.now);
         self.plan.steps.extend(preparation.steps);
@@ -223,12 +222,12 @@ impl<'a> SchedulingCycle<'a> {
         self.groups.values_mut().for_each(|group| group.placed(&self.candidates, pod, node));
     }
 
-    /// Evicts pods for this one, and keeps their room from those that come after it.
+    /// Preempts the victims, and reserves their capacity for this pod.
     fn nominate(&mut self, pod: &'a Pod, room: &PreemptionCandidate<'_>) {
         self.reserve(pod, room.node);
         let (world, node) = (self.candidates.world, &self.candidates.nodes[room.node].book.name);
         for victim in &room.victims {
-            // By its uid: the victim's user may have no business with its name.
+            // Identify the preemptor by UID: the victim's owner may not be allowed to see its name.
             let mut why = format!("Preempted by pod {} on node {node}", pod.metadata.uid);
             if victim.spec.priority == pod.spec.priority {
                 why.push_str(": this namespace holds more than its share");
@@ -260,7 +259,7 @@ impl<'a> SchedulingCycle<'a> {
         self.plan.steps.extend(unschedulable::tell(pod, &refusal, self.now));
     }
 
-    /// Tells each pod that is left of a line, once for each new message; what does not fit into this pass, in the next.
+    /// Reports the failure on each remaining pod, once per new message. Pods beyond the batch limit follow in the next cycle.
     fn refuse(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
         if self.told >= BATCH || queue.line.knows(refusal) {
             return;
@@ -282,7 +281,7 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// The mistake [`Bug::DoubleBind`].
+    /// Implements the injected [`Bug::DoubleBind`].
     fn bind_again(&mut self) {
         for (_, pod) in self.candidates.world.all::<Pod>().filter(|(_, pod)| pod.active()) {
             let mut group = PodGroup::new(&self.candidates, &pod.likeness, &pod.spec);
@@ -292,7 +291,7 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// One step binds all that was placed.
+    /// Adds a single Bind step for all placed pods.
     fn finish(mut self) -> Plan {
         if self.placed.is_empty() {
             return self.plan;

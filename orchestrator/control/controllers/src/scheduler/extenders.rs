@@ -1,4 +1,4 @@
-//! Servers of others that have a say in where a pod runs: what they are asked, and how far each pod is with them.
+//! Scheduler extenders: requests, responses and per-pod state.
 //!
 //! ```text
 //!   fits somewhere ──► Asking ──► Advised ──┬─► Placed ─────────────┬─► on its node: forgotten
@@ -7,11 +7,11 @@
 //!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
 //! ```
 //!
-//! A pass says what to ask ([`ExtenderWork`]), the surroundings ask, and the [`ExtenderResponse`] is in the world for the next pass. Nothing of it is
-//! stored: another leader asks again.
+//! A scheduling cycle emits requests ([`ExtenderWork`]), the driver's caller sends them, and the [`ExtenderResponse`] is cached for the
+//! next cycle. Nothing is persisted: a new leader repeats the requests.
 //!
-//! Extenders keep books of their own, so they hear of the next pod when the last is bound, as in Kubernetes. Only pods that need the same
-//! extenders wait for each other (a [`ExtenderChain`]), and the one that is asked about keeps room on a node meanwhile.
+//! Extenders do their own accounting, so they get the next pod only after the previous one is bound, as in Kubernetes. Only pods that need
+//! the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,49 +20,48 @@ use std::time::Duration;
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::scheduler_profile::Extender;
 
-/// How long it may take until a binding that an extender has made is seen here.
+/// The timeout for an extender's binding to appear in the cache.
 const BINDING_TIME: Duration = Duration::from_secs(10);
 
-/// Some extenders of one generation of a profile.
+/// A set of extenders of one profile generation. Pods that need the same set are processed serially.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExtenderChain {
     pub(super) profile: (Arc<str>, Option<i64>),
     pub(super) extenders: Vec<usize>,
 }
 
-/// What the surroundings have to ask.
+/// An extender request for the driver's caller to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtenderRequest {
-    /// The pod.
     pub pod: ObjectKey,
-    /// Of the pod.
+    /// The pod's UID.
     pub uid: Arc<str>,
-    /// Where it waits.
+    /// The extender set that the pod needs.
     pub lane: ExtenderChain,
-    /// Whom, and what.
+    /// The extenders to call and the operation.
     pub task: ExtenderVerb,
 }
 
-/// What is wanted of extenders.
+/// An extender operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExtenderVerb {
-    /// To filter and to prioritize.
+    /// Filter and prioritize nodes.
     Advise {
-        /// In their order.
+        /// The extenders, in call order.
         extenders: Vec<Extender>,
-        /// Those on which the pod fits.
+        /// The feasible nodes.
         nodes: Vec<Arc<str>>,
     },
-    /// To bind the pod.
+    /// Bind the pod.
     Bind {
-        /// The one that does.
+        /// The binding extender.
         extender: Box<Extender>,
-        /// Where to.
+        /// The target node.
         node: Arc<str>,
     },
 }
 
-/// What has come of a question.
+/// The response to an extender request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtenderResponse {
     uid: Arc<str>,
@@ -70,56 +69,56 @@ pub struct ExtenderResponse {
     outcome: Outcome,
 }
 
-/// What extenders have said.
+/// The result of an extender operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// To [`ExtenderVerb::Advise`].
+    /// The result of [`ExtenderVerb::Advise`].
     Advised(ExtenderScores),
-    /// To [`ExtenderVerb::Bind`]: that is done.
+    /// [`ExtenderVerb::Bind`] succeeded.
     Bound,
-    /// To [`ExtenderVerb::Bind`]: it has failed, and may be done without.
+    /// [`ExtenderVerb::Bind`] failed on an ignorable extender.
     Ignored,
-    /// One has failed that is needed; why, for the pod's user.
+    /// A required extender failed, with a user-facing message.
     Failed(String),
 }
 
-/// What they think of the nodes.
+/// The extenders' combined filter and prioritize results.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtenderScores {
-    /// Those that all let pass, with their points times the weights.
+    /// The nodes that passed all filters, with their weighted scores.
     pub nodes: BTreeMap<Arc<str>, i64>,
-    /// Why not the others, and for how many.
+    /// The number of rejected nodes, by reason.
     pub reasons: BTreeMap<String, usize>,
 }
 
 impl ExtenderRequest {
-    /// The answer to it.
+    /// Builds the response to this request.
     #[must_use]
     pub fn answer(self, outcome: Outcome) -> ExtenderResponse {
         ExtenderResponse { uid: self.uid, lane: self.lane, outcome }
     }
 }
 
-/// One pod that extenders have been asked about.
+/// The extender state of one pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExtenderPod {
     pub(super) pod: Arc<ObjectKey>,
     pub(super) lane: ExtenderChain,
-    /// Where room is kept for it.
+    /// The node on which capacity is reserved for the pod.
     pub(super) node: Arc<str>,
-    /// How often it has come to nothing.
+    /// The number of failed attempts.
     pub(super) failures: u32,
     pub(super) stage: Stage,
 }
 
-/// See the module.
+/// A pod's progress through the extenders.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stage {
     Asking,
     Advised(ExtenderScores),
     Placed,
     Binding,
-    /// Its extender has not bound it, and need not.
+    /// An ignorable extender failed to bind the pod, so the scheduler binds it.
     Returned,
     Bound {
         until: Duration,
@@ -130,20 +129,20 @@ pub(super) enum Stage {
     },
 }
 
-/// What a plan wants beside its steps.
+/// The extender requests and state updates of a plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtenderWork {
-    /// What becomes of cases, by the uids of their pods; `None` forgets one.
+    /// State updates by pod UID; `None` removes the entry.
     pub(super) cases: Vec<(Arc<str>, Option<ExtenderPod>)>,
     pub(super) questions: Vec<ExtenderRequest>,
 }
 
-/// All cases, by the uids of their pods.
+/// The extender state of all pods, by UID.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ExtenderPods(pub(super) BTreeMap<Arc<str>, ExtenderPod>);
 
 impl ExtenderPods {
-    /// Notes what a plan has decided, and gives what is to be asked.
+    /// Applies a plan's state updates and returns the requests to send.
     pub(crate) fn note(&mut self, errands: ExtenderWork) -> Vec<ExtenderRequest> {
         for (uid, case) in errands.cases {
             match case {
@@ -154,7 +153,7 @@ impl ExtenderPods {
         errands.questions
     }
 
-    /// Takes in an answer, unless the pod has gone on to other extenders.
+    /// Records a response, unless the pod now needs different extenders.
     pub(crate) fn hear(&mut self, answer: ExtenderResponse, now: Duration) {
         let Some(case) = self.0.get_mut(&answer.uid).filter(|it| it.lane == answer.lane) else {
             return;

@@ -1,8 +1,8 @@
-//! Fair shares of tenants, by dominant resource (Ghodsi and others, NSDI 2011).
+//! Fair sharing between tenants by Dominant Resource Fairness (Ghodsi et al., NSDI 2011).
 //!
-//! A tenant is a namespace with a weight. Its share is the largest part that it holds of any resource of the cluster, divided by that
-//! weight. Among pods of one priority those of the smallest share are placed first, and take the room of a tenant that would have no
-//! smaller a share even then: so no two take the same room from each other in turns. Other namespaces neither yield nor take.
+//! A tenant is a namespace with a weight. Its share is its largest fraction of any cluster resource, divided by the weight. At equal
+//! priority, pods of the tenant with the smallest share are scheduled first. They may preempt a tenant whose share would be no smaller
+//! afterwards, so two tenants never preempt each other in turn. Other namespaces do not take part.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::cache::Cache;
 use crate::pod::Pod;
 use crate::workload::annotation;
 
-/// The whole cluster at weight 1; fine enough for a thousandth of a processor among ten thousand nodes at the largest weight.
+/// The whole cluster's share at weight 1. Precise enough for one millicore among 10,000 nodes at the maximum weight.
 const WHOLE: i128 = 1 << 60;
 
-/// The tenants, as far as a pass has come.
+/// Tenant usage, including the current cycle's decisions.
 #[derive(Default)]
 pub(super) struct FairShares<'a> {
     offered: Resources,
@@ -57,21 +57,21 @@ impl<'a> FairShares<'a> {
         self.after(namespace, |_| {})
     }
 
-    /// A pod gets room.
+    /// Adds a placed pod to its tenant's usage.
     pub(super) fn give(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
             tenant.held.take(&pod.spec.needs);
         }
     }
 
-    /// A pod loses it.
+    /// Subtracts a preempted pod from its tenant's usage.
     pub(super) fn take_from(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
             tenant.held.release(&pod.spec.needs);
         }
     }
 
-    /// Whether it is fair that `holder` leaves for `pod`, when `others` do too.
+    /// Whether it is fair for `pod` to preempt `holder` in addition to `others`.
     pub(super) fn yields(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
         let lender = &holder.key.namespace;
         let going = others.iter().chain([&holder]).filter(|it| it.key.namespace == *lender);

@@ -1,7 +1,7 @@
-//! What keeps a pod off a node, each filter with the reason that it gives to the user.
+//! Scheduler filter plugins and their user-facing failure reasons.
 //!
-//! For each node the first filter that objects is reported, in Kubernetes' order: cordoned, taints, not ready, selector and
-//! affinity, volumes, host ports, resources (each one that is short), spreading, other pods' company.
+//! Each node reports its first failing filter, in Kubernetes' order: cordon, taints, readiness, node selector and affinity, volumes, host
+//! ports, resources (each insufficient one), topology spread, inter-pod affinity.
 
 use std::borrow::Cow;
 
@@ -15,16 +15,16 @@ use crate::node_lifecycle::taint::{self, NOT_READY, UNSCHEDULABLE};
 use crate::pod::Spec;
 use podium_pod_lifecycle::resources::PodRequests;
 
-/// For people; as many nodes have it as it counts.
+/// A user-facing filter failure reason, counted per node.
 pub(super) type Reason = Cow<'static, str>;
 
-/// Of nodes that a pod does not ask for.
+/// The reason for a node selector or node affinity mismatch.
 pub(super) const UNWANTED: &str = "node(s) didn't match Pod's node affinity/selector";
 
-/// Why a node is out for a pod, whatever else runs there; `None` if it is not.
+/// The reason why a node is infeasible regardless of its other pods, if it is.
 pub(super) fn by_node(spec: &Spec, book: &NodeInfo) -> Option<Reason> {
     let Some(node) = &book.node else { return Some("node(s) were not ready".into()) };
-    // Most nodes are open to all, and thousands are asked.
+    // Fast path: thousands of nodes are checked, and most accept every pod.
     let by_state = if book.open { None } else { by_state(&spec.tolerations, node) };
     by_state.or_else(|| {
         let wanted = node_affinity::wants(spec, node);
@@ -32,7 +32,7 @@ pub(super) fn by_node(spec: &Spec, book: &NodeInfo) -> Option<Reason> {
     })
 }
 
-/// Whether nothing about a node itself keeps a pod off it.
+/// Whether a node passes the filters that do not depend on other pods.
 pub(crate) fn admits(spec: &Spec, book: &NodeInfo) -> bool {
     by_node(spec, book).is_none()
 }
@@ -52,7 +52,7 @@ fn by_state(tolerations: &[Toleration], node: &Node) -> Option<Reason> {
     unready.then(|| "node(s) were not ready".into())
 }
 
-/// What a pod needs of a node, with the words for each lack of it: they are made once, and thousands of nodes are asked.
+/// A pod's requirements with preformatted failure reasons, built once and reused for thousands of nodes.
 pub(super) struct PodRequirements<'a> {
     needs: &'a PodRequests,
     amounts: Vec<(&'a str, i64, String)>,
@@ -64,7 +64,7 @@ impl<'a> PodRequirements<'a> {
         Self { needs, amounts: needs.requests.iter().map(worded).collect() }
     }
 
-    /// Why the pod does not fit beside what is on the node; nothing if it does.
+    /// The reasons why the pod does not fit in the node's remaining capacity.
     pub(super) fn unmet<'s>(&'s self, node: &'s Candidate<'_>) -> impl Iterator<Item = &'s str> {
         let (usage, offered) = (node.usage(), &node.book.allocatable);
         let is_full = i64::try_from(usage.pods).unwrap_or(i64::MAX) >= offered.pods();
@@ -80,7 +80,7 @@ impl<'a> PodRequirements<'a> {
     }
 }
 
-/// How many taints of a node ask pods like this to stay away if they can.
+/// Counts a node's untolerated `PreferNoSchedule` taints.
 #[must_use]
 pub fn discouraging_taints(tolerations: &[Toleration], node: &Node) -> usize {
     let soft = taint::all(node).filter(|taint| taint.effect == "PreferNoSchedule");
@@ -103,7 +103,7 @@ pub fn tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
     tolerations.iter().any(|toleration| covers(toleration, taint))
 }
 
-/// Whether a toleration covers a taint, for however long.
+/// Whether a toleration matches a taint, ignoring `tolerationSeconds`.
 #[must_use]
 pub fn covers(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or_default();

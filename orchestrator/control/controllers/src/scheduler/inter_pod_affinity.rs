@@ -1,8 +1,8 @@
-//! Affinity and anti-affinity between pods: whom a pod must be near or away from, and would like to.
+//! Inter-pod affinity and anti-affinity (the counterpart of kube-scheduler's InterPodAffinity plugin).
 //!
-//! Near is on a node with the same value of a label. What pods that are there already forbid counts too; what they would like does not.
-//! A pod that is ending is still there, unless its machine is dead. Preferences count against each other, so a single one counts fully
-//! whatever its weight.
+//! Pods are co-located if their nodes share the topology label's value. Existing pods' required anti-affinity applies too; their
+//! preferences do not. A terminating pod still counts unless its node is dead. Preference weights are normalized, so a single preference
+//! has full effect whatever its weight.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +16,20 @@ use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, PodClass, Spec};
 use crate::selector::selects;
 
-/// What other pods mean to those of one group.
+/// The inter-pod affinity state for one group of pending pods.
 pub(super) struct InterPodAffinity<'a> {
     world: &'a Cache,
     likeness: &'a PodClass,
     bonds: Vec<AffinityTerm<'a>>,
-    /// Where others do not want them: values of labels of nodes, by label.
+    /// The topology domains that existing pods' anti-affinity forbids, by topology key.
     banned: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
-/// One term, and where the pods are that it means.
+/// An affinity term and the locations of the pods that it matches.
 struct AffinityTerm<'a> {
     term: &'a PodAffinityTerm,
     force: AffinityKind,
-    /// By the value of the term's label.
+    /// Matching pod counts by topology domain.
     pods: BTreeMap<&'a str, i64>,
     means_itself: bool,
 }
@@ -38,7 +38,7 @@ struct AffinityTerm<'a> {
 enum AffinityKind {
     Needs,
     Shuns,
-    /// By this weight; a negative one dislikes.
+    /// A preferred term with this weight; negative for anti-affinity.
     Likes(i64),
 }
 
@@ -62,7 +62,7 @@ impl<'a> InterPodAffinity<'a> {
         company
     }
 
-    /// This pass has placed a pod.
+    /// Records a pod placed in this cycle.
     pub(super) fn arrived(&mut self, pod: &'a Pod, book: &'a NodeInfo) {
         if planted_bugs::active(Bug::ForgetFreshNeighbours) {
             return;
@@ -84,23 +84,23 @@ impl<'a> InterPodAffinity<'a> {
         }
     }
 
-    /// Whether it keeps the pods off no node.
+    /// Whether no required term excludes any node.
     pub(super) fn allows_all(&self) -> bool {
         self.bonds.iter().all(|bond| matches!(bond.force, AffinityKind::Likes(_)))
             && self.banned.is_empty()
     }
 
-    /// Whether a pod that arrives can make a node better.
+    /// Whether placing a pod can improve a node's feasibility or score.
     pub(super) fn attracts(&self) -> bool {
         self.bonds
             .iter()
             .any(|bond| matches!(bond.force, AffinityKind::Needs | AffinityKind::Likes(1..)))
     }
 
-    /// Why the pod cannot be on a node; `None` if it can.
+    /// The reason why a node is infeasible, if it is.
     pub(super) fn objection(&self, book: &NodeInfo) -> Option<&'static str> {
         let own = self.bonds.iter().find_map(|bond| match (bond.force, bond.near(book)) {
-            // Of pods that need each other, one has to be the first.
+            // The first of a set of mutually affine pods must be allowed anywhere.
             (AffinityKind::Needs, Some(0)) if bond.means_itself && bond.pods.is_empty() => None,
             (AffinityKind::Needs, None | Some(0)) => {
                 Some("node(s) didn't match pod affinity rules")
@@ -116,7 +116,7 @@ impl<'a> InterPodAffinity<'a> {
         own.or(is_banned.then_some("node(s) didn't satisfy existing pods anti-affinity rules"))
     }
 
-    /// In thousandths of all preferences: 1000 for a node with one pod for each of them, and up to twice that for more.
+    /// The preference score in thousandths: 1000 for one matching pod per term, and up to 2000 for more.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "weights are at most 100, and the pods are in memory"
@@ -161,7 +161,7 @@ impl<'a> AffinityTerm<'a> {
         }
     }
 
-    /// `None` for a node without the label.
+    /// The matching pods in a node's topology domain; `None` if the node lacks the label.
     fn near(&self, book: &NodeInfo) -> Option<i64> {
         Some(self.pods.get(book.label(&self.term.topology_key)?).copied().unwrap_or_default())
     }
@@ -185,14 +185,14 @@ fn terms<'a>(spec: &'a Spec) -> impl Iterator<Item = (&'a PodAffinityTerm, Affin
         .chain(dislikes.flatten().map(weighed(-1)))
 }
 
-/// The node on which a pod runs, or may.
+/// The node on which a pod is, or may still be, running.
 fn home<'a>(world: &'a Cache, pod: &Pod) -> Option<&'a NodeInfo> {
     let book = world.nodes().named(&pod.node)?;
     let is_lost = pod.terminating() && taint::is_dead(book.node.as_ref()?);
     (!pod.finished() && !is_lost).then_some(book)
 }
 
-/// Whether a term of pods like `of` is about pods like `other`.
+/// Whether a term of the pod group `of` matches the pod group `other`.
 fn means(world: &Cache, of: &PodClass, term: &PodAffinityTerm, other: &PodClass) -> bool {
     let all_are = |keys: &Option<Vec<String>>, same: bool| {
         let is_so =

@@ -1,4 +1,4 @@
-//! Whether a pod wants to be on a node: `nodeSelector` and node affinity.
+//! Node selection by `nodeSelector` and node affinity (the counterpart of kube-scheduler's NodeAffinity plugin).
 
 use podium_types::k8s::api::core::v1::{Node, NodeSelectorTerm};
 
@@ -10,7 +10,7 @@ use crate::selector::{Labels, includes, requirement};
 pub fn wants(spec: &Spec, node: &Node) -> bool {
     let affinity = spec.affinity.node_affinity.as_ref();
     if spec.node_selector.is_empty() && affinity.is_none() {
-        // Most pods, and thousands of nodes are asked: their labels are better left where they are.
+        // Fast path for most pods: avoids reading the labels of thousands of nodes.
         return true;
     }
     let required = affinity
@@ -35,7 +35,7 @@ pub fn preference(spec: &Spec, node: &Node) -> i64 {
         .sum()
 }
 
-/// A term without expressions matches nothing, as Kubernetes has it.
+/// Whether a term matches a node. As in Kubernetes, an empty term matches nothing.
 pub(crate) fn matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();

@@ -1,12 +1,11 @@
-//! The candidates of a group in order, so that the best for one more pod is found without asking all of them again.
+//! Priority queue of a group's candidate nodes, which finds the best node for each pod without a full rescan.
 //!
-//! A candidate's score has two parts. What it is worth by itself falls when somebody takes room there. What its place is worth
-//! changes for thousands at once when a zone gets a pod; but it depends on their [`NodeDomain`]s alone. So candidates that stand alike are
-//! in one bucket, ordered by their own worth, and the best of all is the best of a few buckets' firsts.
+//! A score has two parts. The base score falls when a pod is placed on the node. The spread score changes for thousands of nodes when a
+//! zone gets a pod, but depends only on their [`NodeDomain`]s. Nodes with equal standings therefore share a bucket ordered by base score,
+//! and the best node is the best of a few bucket heads.
 //!
-//! Nobody is told when a candidate changes. Within one pass worth and standing only fall, so what is written here is never too low: the
-//! best is looked at once more when its turn comes, and goes where it belongs if it has changed. What is found is therefore
-//! exactly what a scan of the same candidates finds.
+//! Entries are updated lazily. Within a cycle scores only fall, so stored values are upper bounds: the top entry is re-evaluated, and
+//! reinserted if it changed. The result equals that of a full scan of the same candidates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,14 +14,14 @@ use super::candidates::Candidates;
 use super::pod_group::PodGroup;
 use super::topology_spread::NodeDomain;
 
-/// Worth and place; of those of equal worth the first by name is the best.
+/// A base score and node index. The first node by name wins ties.
 type Entry = (i64, Reverse<usize>);
 
-/// See the module.
+/// Candidate nodes, bucketed by topology position and ordered by base score.
 pub(super) struct NodeRanking(BTreeMap<Vec<NodeDomain>, BinaryHeap<Entry>>);
 
 impl NodeRanking {
-    /// Of the first so many of these nodes that can take a pod.
+    /// Builds a shortlist of the first `most` feasible nodes.
     pub(super) fn new(
         group: &PodGroup<'_>,
         candidates: &Candidates<'_>,
@@ -39,7 +38,6 @@ impl NodeRanking {
         shortlist
     }
 
-    /// Whether no candidate is on it.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,30 +1,29 @@
-//! Which nodes of a large cluster are asked about a few pods.
+//! Node sampling in large clusters (comparable to kube-scheduler's `percentageOfNodesToScore`).
 //!
-//! To ask 10,000 nodes about ten pods costs more than all else that happens to those pods. Where nothing but room and company makes one
-//! node better than another, the best of some hundreds is as good: those with the fewest pods, so that a new machine is never overlooked,
-//! and others from all over the cluster, since names that follow each other stand in one rack. Nobody is refused by a sample: when it has
-//! no place, all are asked.
+//! Scanning 10,000 nodes for ten pods costs more than all other work for those pods. If only capacity and neighbouring pods distinguish
+//! nodes, the best of a few hundred is as good. The sample has the emptiest nodes, so that a new one is never missed, plus nodes from
+//! across the name order, since consecutive names share a rack. If the sample has no feasible node, all nodes are scanned.
 
 use super::candidates::Candidates;
 use crate::pod::Spec;
 
-/// Up to so many nodes all are asked, and the best is the best.
+/// Clusters of up to this many nodes are always scanned in full.
 const SMALL: usize = 1_000;
-/// So many nodes that can take a pod are found at least, and [`EACH`] for each pod that is to come.
+/// The minimum number of feasible nodes in a sample, which also has at least [`EACH`] per pending pod.
 const FEWEST: usize = 128;
 const EACH: usize = 4;
-/// So many of those with the fewest pods are asked first.
+/// The number of emptiest nodes that are checked first.
 const EMPTIEST: usize = 32;
-/// A prime beyond any number of nodes: steps of it come to each node once.
+/// A prime larger than any node count, so that stepping by it visits each node once.
 const STRIDE: usize = 2_654_435_761;
 
-/// How many nodes to find for so many pods; `None` if all are to be asked.
+/// The sample size for this many pods; `None` for a full scan.
 pub(super) fn size(candidates: &Candidates<'_>, pods: usize) -> Option<usize> {
     let (nodes, size) = (candidates.nodes.len(), pods.saturating_mul(EACH).max(FEWEST));
     (nodes > SMALL && size < nodes / 2).then_some(size)
 }
 
-/// All candidates, in the order in which they are asked; the first few come again later. It is another for each group of each pass.
+/// All candidates in sampling order, which varies by group and cycle. The first few appear twice.
 pub(super) fn order<'c>(candidates: &'c Candidates<'_>) -> impl Iterator<Item = usize> + 'c {
     let (world, nodes) = (candidates.world, candidates.nodes.len());
     let emptiest = world.nodes().emptiest().take(EMPTIEST).filter_map(|id| candidates.place_of(id));
@@ -32,7 +31,7 @@ pub(super) fn order<'c>(candidates: &'c Candidates<'_>) -> impl Iterator<Item = 
     emptiest.chain((from..from + nodes).map(move |step| (step % nodes) * (STRIDE % nodes) % nodes))
 }
 
-/// In a large cluster, the one node that a pod asks for by its name, as those of DaemonSets do.
+/// In a large cluster, the single node that a pod selects by name, as DaemonSet pods do.
 pub(super) fn only(candidates: &Candidates<'_>, spec: &Spec) -> Option<usize> {
     let affinity =
         spec.affinity.node_affinity.as_ref().filter(|_| candidates.nodes.len() > SMALL)?;

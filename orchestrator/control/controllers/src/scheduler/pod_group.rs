@@ -1,7 +1,7 @@
-//! Pods that ask for the same, placed one after the other.
+//! Node selection for a group of pending pods with identical requirements (an equivalence class).
 //!
-//! Invariant: within one pass books only fill up, so once a pod of a group fits nowhere, no later one does. (A hard spread or an
-//! affinity may open up again by what other groups place; the bindings of this pass bring on the next.)
+//! Invariant: node usage only grows within a cycle, so once one pod of a group is unschedulable, the rest are too. Other groups' placements
+//! may satisfy a hard spread constraint or affinity, but their bindings trigger another cycle.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,22 +20,22 @@ use super::volume_binding::Volumes;
 use super::{node_sampling, score, unschedulable};
 use crate::pod::{Pod, PodClass, Spec};
 
-/// For fewer pods than this it is not worth while to put the candidates in order.
+/// The minimum group size for which sorting the candidates pays off.
 const FEW: usize = 4;
 
-/// One such group.
+/// The scheduling state of a group of equivalent pods.
 pub(super) struct PodGroup<'a> {
     spec: &'a Arc<Spec>,
     pub(super) profile: Profile<'a>,
-    /// What a node must have free.
+    /// The resources and ports that a node must have free.
     pub(super) needs: Cow<'a, PodRequests>,
     spreads: Vec<TopologySpread>,
     company: InterPodAffinity<'a>,
     pub(super) volumes: Volumes<'a>,
-    /// The candidates that may do at all: one, or all of them.
+    /// The candidates to consider: one or all.
     pub(super) among: Range<usize>,
     shortlist: Option<NodeRanking>,
-    /// Whether the shortlist is of a sample.
+    /// Whether the shortlist was built from a sample.
     is_sampled: bool,
 }
 
@@ -64,14 +64,13 @@ impl<'a> PodGroup<'a> {
         }
     }
 
-    /// The best candidate for the next pod; `None` if it fits nowhere. `left` is how many pods of the group are still to come, with this
-    /// one.
+    /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods, including this one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
         if let Some(last) = self.volumes.given_back().and_then(|node| candidates.find(node)) {
             let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
             return in_turn.find(|node| self.score(candidates, *node).is_some());
         }
-        // On a shortlist, no candidate may get better.
+        // A shortlist requires that no node's score can increase.
         if self.company.attracts() || self.profile.packs || self.among.len() == 1 {
             return self.scan(candidates);
         }
@@ -80,7 +79,7 @@ impl<'a> PodGroup<'a> {
                 node_sampling::size(candidates, left).filter(|_| !self.has_favourites())
         {
             let sample = NodeRanking::new(self, candidates, node_sampling::order(candidates), size);
-            // To find none, all were asked.
+            // An empty sample means that every node was checked.
             if sample.is_empty() {
                 return None;
             }
@@ -109,19 +108,19 @@ impl<'a> PodGroup<'a> {
         best
     }
 
-    /// Whether the pods say which nodes they like best: those may be few, and in no sample.
+    /// Whether the pods have preferred node affinity. A sample could miss the few preferred nodes.
     fn has_favourites(&self) -> bool {
         let affinity = self.spec.affinity.node_affinity.as_ref();
         affinity.is_some_and(|it| it.preferred_during_scheduling_ignored_during_execution.is_some())
     }
 
-    /// The same by asking all of them.
+    /// Finds the best node by a full scan.
     pub(super) fn scan(&self, candidates: &Candidates<'_>) -> Option<usize> {
         let mut best: Option<(i64, usize)> = None;
         let mut standings = Vec::new();
         for node in self.among.clone() {
             let Some(worth) = self.worth(candidates, node) else { continue };
-            // Of equally good ones the first is chosen: most others could not be better wherever they stand.
+            // The first node wins ties, so skip nodes that cannot win even with the best spread score.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
             if worth.saturating_add(score::best_place(&self.profile)) <= at_least {
                 continue;
@@ -136,14 +135,14 @@ impl<'a> PodGroup<'a> {
         best.map(|(_, node)| node)
     }
 
-    /// All that a candidate is worth; `None` if the pod cannot be there.
+    /// A node's total score; `None` if it is infeasible.
     pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         let (worth, mut standings) = (self.worth(candidates, node)?, Vec::new());
         self.look(candidates, node, &mut standings);
         Some(worth.saturating_add(self.marks(&standings)?))
     }
 
-    /// What a candidate is worth by itself; `None` if the pod cannot be there.
+    /// A node's score without topology spread; `None` if it is infeasible.
     pub(super) fn worth(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         candidates.count(1);
         let candidate = &candidates.nodes[node];
@@ -159,14 +158,14 @@ impl<'a> PodGroup<'a> {
         })
     }
 
-    /// Whether the pod could be on a candidate if that had room.
+    /// Whether a node would be feasible if it had capacity.
     pub(super) fn suits(&self, candidates: &Candidates<'_>, node: usize) -> bool {
         filter::by_node(self.spec, candidates.nodes[node].book).is_none()
             && self.volumes.objection(candidates, node).is_none()
             && self.by_neighbours(candidates, node).is_none()
     }
 
-    /// Why other pods keep the pod off a candidate, room aside.
+    /// The topology spread or inter-pod affinity failure for a node, if any.
     fn by_neighbours(&self, candidates: &Candidates<'_>, node: usize) -> Option<&'static str> {
         let objection =
             |spread: &TopologySpread| spread.objection(spread.standing(candidates, node));
@@ -176,14 +175,14 @@ impl<'a> PodGroup<'a> {
             .or_else(|| self.company.objection(candidates.nodes[node].book))
     }
 
-    /// Whether what keeps these pods off nodes keeps off all with their spec, whatever their labels and their namespace.
+    /// Whether the filter results hold for all pods with this spec, whatever their labels and namespace.
     pub(super) fn speaks_for_its_spec(&self) -> bool {
         self.company.allows_all()
             && self.spec.claims.is_empty()
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
     }
 
-    /// Finds where a candidate stands in each spread.
+    /// Computes a node's position under each spread constraint.
     pub(super) fn look(
         &self,
         candidates: &Candidates<'_>,
@@ -194,7 +193,7 @@ impl<'a> PodGroup<'a> {
         standings.extend(self.spreads.iter().map(|spread| spread.standing(candidates, node)));
     }
 
-    /// What a candidate that stands so is worth besides; `None` if a spread keeps the pod off it.
+    /// The topology spread score; `None` if a hard constraint is violated.
     pub(super) fn marks(&self, standings: &[NodeDomain]) -> Option<i64> {
         let spreads = || self.spreads.iter().zip(standings);
         if spreads().any(|(spread, standing)| spread.objection(*standing).is_some()) {
@@ -206,13 +205,13 @@ impl<'a> PodGroup<'a> {
         ))
     }
 
-    /// A pod, of this group or another, has been placed.
+    /// Records the placement of a pod of any group.
     pub(super) fn placed(&mut self, candidates: &Candidates<'a>, pod: &'a Pod, node: usize) {
         self.company.arrived(pod, candidates.nodes[node].book);
         self.spreads.iter_mut().for_each(|spread| spread.placed(candidates, &pod.likeness, node));
     }
 
-    /// Why no candidate will do, with how many of them have each reason.
+    /// The FailedScheduling message, with node counts per reason.
     pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
         match &self.volumes.obstacle {
             Some(obstacle) => {
@@ -222,7 +221,7 @@ impl<'a> PodGroup<'a> {
         }
     }
 
-    /// What speaks against candidates, and against how many.
+    /// Counts the infeasible nodes by reason.
     pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
         candidates.count(self.among.len());

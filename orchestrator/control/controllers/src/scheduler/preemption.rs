@@ -1,10 +1,10 @@
-//! Making room for a pod that fits nowhere, by evicting less important ones, or equals of a tenant that holds more than its share.
+//! Pod preemption: evicts lower-priority pods, or equal-priority pods of a tenant above its fair share, to fit an unschedulable pod.
 //!
-//! Of the nodes where that helps, the one is taken whose most important victim is the least important, and then the one with the fewest.
-//! Pods that are ending anyway are waited for, so asking again evicts nobody more.
+//! The chosen node has the lowest highest-priority victim, then the fewest victims. Terminating pods count as gone, so repeating the search
+//! evicts no more pods.
 //!
-//! Disruption budgets are never broken (Kubernetes breaks them when it finds no other way). Nobody is evicted for an affinity or a
-//! spread, only for resources and ports.
+//! PodDisruptionBudgets are never violated (Kubernetes violates them as a last resort). Pods are preempted only for resources and host
+//! ports, not for affinity or topology spread.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,12 +18,12 @@ use crate::disruption::EvictionBudget;
 use crate::planted_bugs::{self, Bug};
 use crate::pod::Pod;
 
-/// Each looks at all pods of the cluster. What they evict brings on another pass.
+/// Maximum searches per cycle; each scans all pods. The evictions trigger another cycle.
 const MOST_SEARCHES: usize = 16;
-/// Behind so many kinds of pods for which there is no room, less important ones wait for room that comes by itself.
+/// After this many failed searches, lower-priority groups wait for capacity without preempting.
 const MOST_IN_VAIN: usize = 64;
 
-/// What one pass has decided.
+/// The preemption state of one scheduling cycle.
 #[derive(Default)]
 pub(super) struct Preemption<'a> {
     allowance: EvictionBudget<'a>,
@@ -32,20 +32,20 @@ pub(super) struct Preemption<'a> {
     in_vain: usize,
 }
 
-/// A candidate that has room when these pods, and those that are ending, are gone.
+/// A node on which the pod fits once the victims and terminating pods are gone.
 pub(super) struct PreemptionCandidate<'a> {
     pub(super) node: usize,
-    /// The most important first.
+    /// Highest priority first.
     pub(super) victims: Vec<&'a Pod>,
 }
 
 impl<'a> Preemption<'a> {
-    /// Whether the pass has done enough of this.
+    /// Whether the cycle has reached its search limit.
     pub(super) fn is_spent(&self) -> bool {
         self.searches >= MOST_SEARCHES
     }
 
-    /// Finds room, and takes its victims for evicted.
+    /// Selects a node and victims, and records the victims as evicted.
     pub(super) fn make_room(
         &mut self,
         candidates: &Candidates<'a>,
@@ -117,7 +117,7 @@ impl<'a> Preemption<'a> {
         if !candidate.fits(needs) {
             return None;
         }
-        // As many as can stay do, the most important first.
+        // Reprieve as many victims as possible, highest priority first.
         victims.reverse();
         victims.retain(|victim| {
             candidate.usage_mut().take(&victim.spec.needs);
@@ -131,7 +131,7 @@ impl<'a> Preemption<'a> {
     }
 }
 
-/// The least goes first: the lowest priority, then the largest share.
+/// The victim order: lowest priority first, then the largest tenant share.
 fn standing(candidates: &Candidates<'_>, pod: &Pod) -> (i32, Reverse<Option<i128>>) {
     (pod.spec.priority, Reverse(candidates.shares.of(&pod.key.namespace)))
 }

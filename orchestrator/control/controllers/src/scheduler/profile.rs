@@ -1,4 +1,4 @@
-//! How the pods of one `schedulerName` are placed: as a SchedulerProfile of that name says, or as one of the two that are always there.
+//! Scheduling profiles: resolves a `schedulerName` to a SchedulerProfile or to one of the two built-in profiles.
 
 use std::borrow::Cow;
 
@@ -14,10 +14,10 @@ use crate::cache::Cache;
 use crate::object::{Object, Typed};
 use crate::pod::Spec;
 
-/// See the module.
+/// A resolved scheduling profile.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Profile<'a> {
-    /// Whether the fullest node is the best, and pods are spread only if they say so.
+    /// Whether to bin-pack (`MostAllocated`), applying only explicit spread constraints.
     pub(super) packs: bool,
     pub(super) weights: Weights,
     extenders: &'a [Extender],
@@ -25,12 +25,12 @@ pub(super) struct Profile<'a> {
 }
 
 impl<'a> Profile<'a> {
-    /// `None` if such pods are another scheduler's business.
+    /// The profile for a pod spec; `None` if another scheduler is responsible.
     pub(super) fn of(world: &'a Cache, spec: &Spec) -> Option<Self> {
         Self::named(world, &spec.scheduler)
     }
 
-    /// The same by their `schedulerName`, which may be empty.
+    /// The profile for a `schedulerName`, which may be empty.
     pub(super) fn named(world: &'a Cache, name: &str) -> Option<Self> {
         let name = if name.is_empty() { NAME } else { name };
         let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
@@ -48,7 +48,7 @@ impl<'a> Profile<'a> {
         })
     }
 
-    /// Those that are asked about such a pod, each with its place among all.
+    /// The extenders that apply to a pod spec, with their indexes.
     pub(super) fn extenders(&self, spec: &Spec) -> impl Iterator<Item = (usize, &'a Extender)> {
         self.extenders.iter().enumerate().filter(|(_, extender)| {
             let managed = &extender.managed_resources;
@@ -56,7 +56,7 @@ impl<'a> Profile<'a> {
         })
     }
 
-    /// Where such a pod waits for them; `None` if it needs none.
+    /// The extender set that a pod spec needs, if any.
     pub(super) fn lane(&self, spec: &Spec) -> Option<ExtenderChain> {
         let object = self.object?;
         let extenders: Vec<usize> = self.extenders(spec).map(|(place, _)| place).collect();
@@ -64,7 +64,7 @@ impl<'a> Profile<'a> {
         (!extenders.is_empty()).then_some(ExtenderChain { profile, extenders })
     }
 
-    /// What a node must have free for such a pod, without what only extenders count.
+    /// A pod's requirements without the resources marked `ignoredByScheduler`.
     pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, PodRequests> {
         let mut needs = Cow::Borrowed(&spec.needs);
         let managed = self.extenders.iter().flat_map(|extender| &extender.managed_resources);

@@ -1,7 +1,7 @@
-//! How good a node that fits is for a pod: the larger the better.
+//! Scheduler score plugins: rank the feasible nodes, higher being better.
 //!
-//! Each part is from 0 to `FULL`, fine enough that one small pod on a large node makes a difference. How much each
-//! counts, the pod's profile says.
+//! Each component ranges from 0 to `FULL`, fine enough that one small pod on a large node makes a difference. The pod's profile sets the
+//! weights.
 
 use super::candidates::Candidate;
 use super::profile::Profile;
@@ -12,16 +12,16 @@ use podium_pod_lifecycle::resources::Resources;
 pub(super) const FULL: i64 = 10_000;
 /// The largest weight of one preference of a pod.
 const STRONGEST: i64 = 100;
-/// What images of [`LARGE_BYTES`] are worth: a pod starts once, and lives with its neighbours for long.
+/// The image locality score for [`LARGE_BYTES`] of cached images. It is low because a pull happens once, while a placement lasts.
 const IMAGES_WORTH: i64 = FULL / 10;
 const LARGE_BYTES: i64 = 500 << 20;
 
-/// What the best place is worth; see [`of_place`].
+/// The maximum topology spread score; see [`of_place`].
 pub(super) fn best_place(profile: &Profile<'_>) -> i64 {
     profile.weights.spread.saturating_mul(FULL)
 }
 
-/// What a node is worth by itself: taints, preferences, room and images. Unless the pod packs, this only falls within one pass.
+/// Scores taints, node affinity, free resources and image locality. Except with bin packing, the score only decreases within a cycle.
 #[allow(
     clippy::arithmetic_side_effects,
     reason = "validated weights times scores of at most `FULL`"
@@ -42,7 +42,7 @@ pub(super) fn of_node(profile: &Profile<'_>, spec: &Spec, candidate: &Candidate<
         + weights.images * images(spec, candidate)
 }
 
-/// What it is worth that a pod need not fetch its images.
+/// The image locality score.
 fn images(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
     let there =
         spec.containers.iter().map(|container| candidate.book.image_bytes(&container.image));
@@ -50,23 +50,23 @@ fn images(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
         / LARGE_BYTES
 }
 
-/// What its company is worth, by the pod's liking of it in thousandths of all its preferences.
+/// The inter-pod affinity score, from a preference value in thousandths.
 pub(super) fn of_company(profile: &Profile<'_>, liking: i64) -> i64 {
     profile.weights.pod_affinity.saturating_mul(liking).saturating_mul(FULL / 1000)
 }
 
-/// What the points of extenders are worth: ten are as much as any other part, as in Kubernetes.
+/// The extender score. Ten points equal one full component, as in Kubernetes.
 pub(super) fn of_points(points: i64) -> i64 {
     points.saturating_mul(FULL / 10)
 }
 
-/// What its place is worth, by the marks that each spread gives it, from 0 to [`FULL`].
+/// The topology spread score, from per-constraint scores between 0 and [`FULL`].
 pub(super) fn of_place(profile: &Profile<'_>, marks: impl ExactSizeIterator<Item = i64>) -> i64 {
     let count = i64::try_from(marks.len()).unwrap_or(1);
     profile.weights.spread.saturating_mul(marks.sum::<i64>().checked_div(count).unwrap_or_default())
 }
 
-/// The share of processors, memory and pods that would be free, on average.
+/// The average fraction of CPU, memory and pod slots left free after the placement.
 fn room(candidate: &Candidate<'_>, requests: &Resources) -> i64 {
     let share = |all: i64, taken: i64, more: i64| {
         let free = all.saturating_sub(taken).saturating_sub(more).max(0);

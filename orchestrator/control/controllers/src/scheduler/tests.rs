@@ -1,4 +1,4 @@
-//! The shortlist against asking every node, and how many are asked in a large cluster.
+//! Scheduler tests: the shortlist matches a full scan, and work stays bounded in large clusters.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ impl Fixture {
     }
 }
 
-/// Of so many nodes with eight processors, each with a pod of the set `a` but the one that has just come.
+/// Builds a cluster of 8-CPU nodes, each with one pod of set `a` except node `new`.
 fn large(nodes: usize, new: usize) -> Fixture {
     let mut told = Fixture(Cache::new(), 0);
     for index in 0..nodes {
@@ -102,7 +102,7 @@ fn large(nodes: usize, new: usize) -> Fixture {
     told
 }
 
-/// The nodes that so many pods like this get, and how many nodes and pods were looked at for that.
+/// Places `count` such pods. Returns their nodes and the number of nodes and pods examined.
 fn placed(told: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) {
     told.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
     let pod = told.0.named::<Pod>("default", "next").expect("there");
@@ -119,7 +119,7 @@ fn placed(told: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) 
 }
 
 #[test]
-fn a_few_pods_cost_a_few_nodes_however_many_there_are_and_miss_none_that_alone_will_do() {
+fn sampling_is_bounded_and_finds_the_only_feasible_node() {
     let (told, new) = (&mut large(3_000, 1_234), 1_234);
     let (nodes, asked) = placed(told, &pod("next", "b", None, &json!([])), 9);
     assert!(asked < 200, "{asked}");
@@ -137,7 +137,7 @@ fn a_few_pods_cost_a_few_nodes_however_many_there_are_and_miss_none_that_alone_w
         json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
     assert_eq!(placed(told, &daemon, 1), (vec![77], 1));
 
-    // The one hole in a spread is on a node that is among the fullest.
+    // The only node that satisfies the spread constraint is among the fullest.
     told.pod("other-1", "c", Some("n01234"), &json!([]));
     told.pod("other-2", "c", Some("n01234"), &json!([]));
     let spread = json!([{
@@ -148,7 +148,7 @@ fn a_few_pods_cost_a_few_nodes_however_many_there_are_and_miss_none_that_alone_w
 }
 
 #[test]
-fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
+fn unschedulable_pods_do_not_starve_later_pods() {
     let mut told = large(1_200, 0);
     let put = |told: &mut Fixture, name: &str, pod: &Value| {
         told.put(ObjectKey::new(resources::PODS, "default", name), pod);
@@ -158,7 +158,7 @@ fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
         huge["spec"]["containers"][0]["resources"]["requests"]["cpu"] = json!(cpu.to_string());
         huge
     };
-    // Sixty kinds that know why not, and more of one kind than a pass tells.
+    // Sixty groups already marked unschedulable, and one group larger than a cycle's reporting limit.
     for kind in 0..60 {
         let name = format!("a{kind}");
         let mut huge = huge(&name, 10 + kind);
@@ -181,10 +181,9 @@ fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
-    /// Two workloads get pods in turn, on nodes that have some already: whatever one places, the other's list still gives the very node
-    /// that a look at all of them gives.
+    /// Two workloads place pods alternately on partly filled nodes. Each shortlist must still choose the same node as a full scan.
     #[test]
-    fn shortlist_chooses_as_a_scan_does(
+    fn shortlist_matches_full_scan(
         machines in prop::collection::vec(machine(), 1..60),
         asked in [constraints(), constraints()],
         turns in prop::collection::vec(0..2_usize, 1..80),
@@ -212,7 +211,7 @@ proptest! {
             for group in &mut groups {
                 group.placed(&candidates, pods[turn], node);
             }
-            // Who comes later sees the same.
+            // A group created later in the cycle gets the same result.
             let late = PodGroup::new(&candidates, &pods[turn].likeness, &pods[turn].spec);
             prop_assert_eq!(late.scan(&candidates), groups[turn].scan(&candidates));
         }

@@ -1,11 +1,10 @@
-//! Spreading: keeping pods that are alike apart, over nodes, zones, or whatever a label names.
+//! Pod topology spread constraints (the counterpart of kube-scheduler's PodTopologySpread plugin).
 //!
-//! A [`TopologySpread`] counts the like pods of each domain (the nodes that share a label's value). A hard one keeps a pod off a domain
-//! that would get too far ahead of the emptiest; a soft one is only a score. Pods of a workload that says nothing are spread
-//! softly over nodes and zones.
+//! A [`TopologySpread`] counts the matching pods in each topology domain. A hard constraint excludes domains that would exceed `maxSkew`; a
+//! soft one only scores. Workloads without constraints are spread softly over nodes and zones.
 //!
-//! What a spread thinks of a node depends on its [`NodeDomain`] alone, so it is asked about standings, of which there are few, and not about
-//! nodes. Within one pass like pods only come.
+//! The result for a node depends only on its [`NodeDomain`], so the few distinct standings are evaluated instead of all nodes. Within a
+//! cycle, pod counts only grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,15 +20,15 @@ use crate::cache::{Domain, Domains, HOSTNAME, ZONE};
 use crate::pod::{PodClass, Spec};
 use crate::selector::{is_empty, selects};
 
-/// A domain with more nodes than this has a standing of its own: when it gets a pod, that is another standing for each of them.
+/// Larger domains are tracked by identity instead of by pod count; otherwise each placement would reclassify all their nodes.
 const MANY: usize = 16;
 
-/// Which pods are alike.
+/// The pods that a constraint counts.
 #[derive(Debug, Clone)]
 enum SpreadSelector {
-    /// Those that this one's controller manages.
+    /// Pods with the same controller.
     Owned(Arc<PodClass>),
-    /// Those in a namespace that are selected.
+    /// Pods in a namespace that match a selector.
     Selected { namespace: Arc<str>, selector: LabelSelector },
 }
 
@@ -50,45 +49,45 @@ impl SpreadSelector {
 
 /// The domain that each candidate is in.
 enum Topology {
-    /// By a label that the books of the nodes have: its place in them.
+    /// A topology key that the cache indexes, by its index.
     Known(usize),
-    /// By any other.
+    /// Any other topology key, resolved per node.
     Label(Vec<Option<Domain>>),
 }
 
-/// Where a node stands in a spread.
+/// A node's position under a spread constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum NodeDomain {
-    /// It lacks the label.
+    /// The node lacks the topology label.
     Unlabelled,
-    /// It is not counted.
+    /// The node is excluded from the calculation.
     Uncounted,
     /// In a domain with many nodes.
     In(Domain),
-    /// In one of few nodes, with so many like pods.
+    /// In a small domain with this many matching pods.
     With(usize),
 }
 
-/// The like pods of each domain.
+/// One spread constraint with its matching pod counts per domain.
 pub(super) struct TopologySpread {
     like: SpreadSelector,
     topology: Topology,
-    /// Which candidates are not counted; empty if all are.
+    /// Marks the excluded candidates; empty if there are none.
     uncounted: Vec<bool>,
-    /// By domain, how many nodes are counted in it; empty where the world's books say so.
+    /// Included nodes per domain; empty if the cache's counts apply.
     nodes: Vec<u32>,
-    /// By domain, its like pods.
+    /// Matching pods per domain.
     pods: Vec<u32>,
-    /// How many domains have so many like pods.
+    /// Histogram: the number of domains with each pod count.
     sizes: BTreeMap<usize, usize>,
-    /// The most a domain may be ahead of the emptiest; `None` if this is only a wish.
+    /// `maxSkew`; `None` for a soft constraint.
     max_skew: Option<i64>,
-    /// With fewer domains than this the emptiest counts as empty.
+    /// `minDomains`: with fewer domains, the global minimum is zero.
     min_domains: usize,
     counts_itself: bool,
 }
 
-/// The spreads that a pod asks for, or, if it is `spread_anyway`, those of its workload.
+/// A pod's explicit constraints or, if it has none and `spread_anyway` is set, the workload defaults.
 pub(super) fn of(
     candidates: &Candidates<'_>,
     likeness: &Arc<PodClass>,
@@ -156,7 +155,7 @@ fn with_label_keys(constraint: &TopologySpreadConstraint, likeness: &PodClass) -
     selector
 }
 
-/// The nodes that a constraint leaves out: those where the pod could not be anyhow.
+/// Marks the nodes that `nodeAffinityPolicy` and `nodeTaintsPolicy` exclude.
 fn uncounted(
     candidates: &Candidates<'_>,
     spec: &Spec,
@@ -191,7 +190,7 @@ impl TopologySpread {
         }
     }
 
-    /// With the domains that there are and the like pods in them, those of this pass too.
+    /// Counts the domains and their matching pods, including this cycle's placements.
     fn counted(mut self, candidates: &Candidates<'_>) -> Self {
         let most = match &self.topology {
             Topology::Known(place) => candidates.world.nodes().places()[*place].end(),
@@ -228,7 +227,7 @@ impl TopologySpread {
         self
     }
 
-    /// Counts the nodes of each domain, unless the books have that; gives how many domains have any.
+    /// Counts the nodes per domain, unless the cache has the counts. Returns the number of non-empty domains.
     fn count_nodes(&mut self, candidates: &Candidates<'_>) -> usize {
         if let Topology::Known(place) = self.topology
             && self.uncounted.is_empty()
@@ -265,7 +264,7 @@ impl TopologySpread {
         self.label(candidates, node).filter(|_| !out)
     }
 
-    /// Where a candidate stands now.
+    /// A candidate's current position.
     pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
         match self.domain(candidates, node) {
             Some(domain) if self.nodes_in(candidates, domain) > MANY => NodeDomain::In(domain),
@@ -275,7 +274,7 @@ impl TopologySpread {
         }
     }
 
-    /// A pod has been placed on a candidate.
+    /// Records a placement.
     pub(super) fn placed(&mut self, candidates: &Candidates<'_>, likeness: &PodClass, node: usize) {
         if !self.like.includes(likeness) {
             return;
@@ -300,7 +299,7 @@ impl TopologySpread {
         }
     }
 
-    /// Why this keeps the pod off a node that stands so; `None` if it does not.
+    /// The reason why the constraint rejects a node in this position, if it does.
     pub(super) fn objection(&self, standing: NodeDomain) -> Option<&'static str> {
         let max_skew = self.max_skew?;
         if standing == NodeDomain::Unlabelled {
@@ -316,7 +315,7 @@ impl TopologySpread {
             .then_some("node(s) didn't match pod topology spread constraints")
     }
 
-    /// Full marks for the emptiest domain, none for the fullest, and none for a node that is in no domain.
+    /// The score: highest for the emptiest domain, and zero for the fullest or for a node without a domain.
     #[allow(clippy::arithmetic_side_effects, reason = "counts of pods, and `fullest` is not 0")]
     pub(super) fn marks(&self, standing: NodeDomain) -> i64 {
         let fullest = self.sizes.keys().next_back().copied().unwrap_or_default();

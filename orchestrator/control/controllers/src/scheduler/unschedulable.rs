@@ -1,4 +1,4 @@
-//! Why a pod is not placed, as it is told to the user.
+//! Scheduling failure reporting: the FailedScheduling message and the `PodScheduled` condition.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(super) fn message(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String
     format!("0/{nodes} nodes are available: {}.", parts.join(", "))
 }
 
-/// The step that sets `PodScheduled` to false with this reason and message, unless the pod says so already.
+/// The step that sets `PodScheduled=False` with this reason and message, unless it is already set.
 pub(super) fn tell(pod: &Pod, refusal: &Unschedulable, now: Now) -> Option<Step> {
     if pod.refusal.as_deref() == Some(refusal) {
         return None;

@@ -1,14 +1,13 @@
-//! What the claims of a pod mean for where it runs.
+//! Volume-aware scheduling (the counterpart of kube-scheduler's VolumeBinding, VolumeRestrictions and NodeVolumeLimits plugins).
 //!
-//! A claim that has its volume keeps the pod to the nodes that reach it and, if it is for one writer, to the node of the pods that have it.
-//! A replicated volume is reached by the nodes whose copies are in sync.
-//! For a claim that waits for its first pod, the node is chosen together with the volume: a free one that the node reaches, or a
-//! new one that the provisioner is asked for by `selected-node`. The pod is bound when all its claims are; until then each pass finds
-//! the same node again, and keeps its room.
+//! A bound PVC restricts the pod to nodes that can access the PV and, if single-writer, to the node of the pods already using it. A
+//! replicated volume is accessible on nodes with an in-sync replica. For a WaitForFirstConsumer PVC, the node is chosen together with the
+//! volume: an available PV, or a new one requested through `selected-node`. The pod is bound once all its PVCs are; until then each cycle
+//! picks the same node and reserves its capacity.
 //!
-//! A provisioner that cannot serve on a node gives it back. Then the nodes that would do are tried in turn, by name.
+//! A provisioner that fails on a node clears the selection. The feasible nodes are then tried in name order.
 //!
-//! A pod without claims pays for an empty list.
+//! A pod without PVCs costs only an empty list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,21 +27,21 @@ mod capacity;
 
 use capacity::AvailableStorage;
 
-/// What one pass has decided, which the world does not say yet.
+/// This cycle's volume decisions, which are not in the cache yet.
 #[derive(Default)]
 pub(super) struct AssumedBindings<'a> {
-    /// The claims of the pods that it has placed or kept room for, and the places of their nodes.
+    /// The PVCs of placed or reserved pods, with their node indexes.
     used: BTreeMap<&'a ObjectKey, BTreeSet<usize>>,
-    /// The free volumes that it has given away.
+    /// The available PVs assigned in this cycle.
     given: BTreeSet<&'a ObjectKey>,
-    /// The claims that it has found a volume or a node for.
+    /// The PVCs that got a PV or a node in this cycle.
     served: BTreeSet<&'a ObjectKey>,
-    /// Those of them that a provisioner is asked for.
+    /// The PVCs submitted for provisioning in this cycle, with their nodes.
     asked: Vec<(&'a Claim, &'a Node)>,
 }
 
 impl<'a> AssumedBindings<'a> {
-    /// A pod has been placed, or room is kept for it.
+    /// Records a pod's placement or reservation.
     pub(super) fn enter(&mut self, world: &'a Cache, pod: &'a Pod, node: usize) {
         for claim in storage::claims_of(world, pod) {
             self.used.entry(&claim.head.key).or_default().insert(node);
@@ -50,39 +49,39 @@ impl<'a> AssumedBindings<'a> {
     }
 }
 
-/// The claims of a pod.
+/// The volume requirements of a pod.
 pub(super) struct Volumes<'a> {
-    /// Why the pod can be on no node at all.
+    /// A reason why the pod is unschedulable on every node.
     pub(super) obstacle: Option<String>,
     needs: Vec<ClaimRequirement<'a>>,
 }
 
 struct ClaimRequirement<'a> {
     claim: &'a Claim,
-    /// The nodes of other pods that have it, unless it may be on all.
+    /// The nodes of other pods that use the PVC; empty if it is shareable.
     holders: BTreeSet<&'a str>,
     state: State<'a>,
-    /// If its volume is replicated.
+    /// Set if the volume is replicated.
     copies: Option<&'a ReplicatedVolume>,
 }
 
 enum State<'a> {
-    /// It has this volume, or is about to.
+    /// The PVC is bound, or about to be bound, to this PV.
     Has(&'a Volume),
-    /// A provisioner is asked for one on this node.
+    /// Provisioning has been requested on this node.
     Asked(&'a str),
-    /// It waits for a node to be chosen.
+    /// The PVC is waiting for a node to be chosen.
     Open(Box<AvailableStorage<'a>>),
 }
 
-/// What is to be done for a claim that waits: it gets this volume, or a new one.
+/// The decision for an unbound PVC: an existing PV, or `None` to provision one.
 type BindingChoice<'a> = (&'a Claim, Option<&'a Volume>);
 
-/// What is to be done before a pod is bound.
+/// The volume work required before a pod is bound.
 #[derive(Default)]
 pub(super) struct PreBind {
     pub(super) steps: Vec<Step>,
-    /// Whether a provisioner has to make something.
+    /// Whether a volume has to be provisioned.
     pub(super) is_slow: bool,
     pub(super) rest: Option<Duration>,
 }
@@ -95,7 +94,7 @@ impl<'a> Volumes<'a> {
         }
     }
 
-    /// From now on it does not matter where replicated volumes have their copies.
+    /// Ignores the replica locations of replicated volumes from now on.
     pub(super) fn overlook_copies(&mut self) {
         self.needs.iter_mut().for_each(|need| need.copies = None);
     }
@@ -108,13 +107,13 @@ impl<'a> Volumes<'a> {
         self.obstacle.is_none() && self.needs.iter().all(is_ready)
     }
 
-    /// The node that a provisioner has given back.
+    /// The node that a provisioner last rejected.
     pub(super) fn given_back(&self) -> Option<&'a str> {
         let mut open = self.needs.iter().filter(|need| matches!(need.state, State::Open(_)));
         open.find_map(|need| need.claim.provisioning.tried.as_ref()).map(|(node, _)| node.as_str())
     }
 
-    /// Why the pod cannot be on a candidate.
+    /// The reason why the pod's volumes make a node infeasible, if they do.
     pub(super) fn objection(
         &self,
         candidates: &Candidates<'_>,
@@ -135,7 +134,7 @@ impl<'a> Volumes<'a> {
         let node: &Node = book.node.as_ref().ok_or("node(s) were not ready")?;
         let mut chosen: Vec<BindingChoice<'a>> = Vec::new();
         for ClaimRequirement { claim, holders, state, copies } in &self.needs {
-            // A node that has it open goes on from the other copies when its own fails.
+            // A node that has the volume open continues from the other replicas if its own fails.
             if copies.is_some_and(|it| it.in_sync().all(|copy| copy.node_name != *book.name))
                 && !holders.contains(&*book.name)
             {
@@ -172,7 +171,7 @@ impl<'a> Volumes<'a> {
         Ok(chosen)
     }
 
-    /// Whether the node has the drivers, and each of them room for more volumes.
+    /// Checks that the node has the CSI drivers and is within their volume limits.
     fn by_drivers(
         &self,
         candidates: &Candidates<'_>,
@@ -198,7 +197,7 @@ impl<'a> Volumes<'a> {
             let claims = pods.flat_map(|pod| storage::claims_of(world, pod));
             let mut volumes: BTreeSet<&str> =
                 claims.filter_map(|it| is_its(driven(world, it)?)).collect();
-            // Those of pods that have left count until they are detached.
+            // Volumes of departed pods count until they are detached.
             let prefix = format!("kubernetes.io/csi/{driver}^");
             let listed = book.node.iter().flat_map(|node| storage::listed(node));
             volumes.extend(listed.filter(|name| name.starts_with(&prefix)));
@@ -211,7 +210,7 @@ impl<'a> Volumes<'a> {
         Ok(())
     }
 
-    /// Finds volumes for the claims that wait, on a candidate that has no [objection](Self::objection).
+    /// Binds or provisions the pending PVCs on a candidate that has no [objection](Self::objection).
     pub(super) fn prepare(
         &self,
         candidates: &mut Candidates<'a>,
@@ -287,7 +286,7 @@ fn need<'a>(
     Ok(ClaimRequirement { claim, holders, state, copies })
 }
 
-/// The driver of a claim's volume, and what tells the volume from others; also before it is made.
+/// The driver and unique ID of a PVC's volume, even before it is provisioned.
 fn driven<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a str)> {
     match claim.bound(world) {
         Some(volume) => Some((&volume.csi.as_ref()?.0, volume.unique_name.as_ref()?)),

@@ -1,7 +1,8 @@
-//! The claims of a StatefulSet: one for each template and ordinal, called `TEMPLATE-NAME-ORDINAL`, so that a name finds its bytes again.
+//! StatefulSet PVCs (`volumeClaimTemplates`): one per template and ordinal, named `TEMPLATE-NAME-ORDINAL` so that a recreated pod finds its
+//! data.
 //!
-//! Nothing here deletes one. `persistentVolumeClaimRetentionPolicy` says who owns it, and the collector does the rest: the set owns it if
-//! it is to go with the set, and a pod that is scaled away if it is to go with that. The owner is written before the pod is deleted.
+//! PVCs are never deleted directly. `persistentVolumeClaimRetentionPolicy` determines the owner, and the garbage collector does the rest:
+//! the set for `whenDeleted: Delete`, the departing pod for `whenScaled: Delete`. The owner is written before the pod is deleted.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::storage::{Claim, claim_from, claim_key};
 use crate::workload::ownership::{reference_to, replace_references};
 use crate::workload::pods::{BURST, Workload};
 
-/// Those of one set.
+/// The PVCs of one StatefulSet.
 pub(super) struct Claims<'a> {
     world: &'a Cache,
     workload: Workload<'a>,
@@ -25,7 +26,7 @@ pub(super) struct Claims<'a> {
     templates: Vec<Value>,
 }
 
-/// The sets that the claim of a change may be of.
+/// The StatefulSets that a changed PVC may belong to.
 pub(super) fn concerned(world: &Cache, change: &Change) -> Vec<ObjectKey> {
     let stem = change.key.name.rsplit_once('-').filter(|_| change.key.resource == Claim::RESOURCE);
     let Some((stem, _)) = stem else { return Vec::new() };
@@ -40,7 +41,7 @@ impl<'a> Claims<'a> {
         Self { world, workload, spec, templates }
     }
 
-    /// Each template, with where its claim for an ordinal is.
+    /// Each template with the key of its PVC for an ordinal.
     fn of(&self, ordinal: usize) -> impl Iterator<Item = (&Value, ObjectKey)> {
         let ObjectKey { namespace, name, .. } = &*self.workload.object.key;
         let key = move |it: &Value| {
@@ -49,7 +50,7 @@ impl<'a> Claims<'a> {
         self.templates.iter().map(move |template| (template, key(template)))
     }
 
-    /// Makes the claims of an ordinal that are missing. Says whether a pod can have all of them: one that is about to go is waited for.
+    /// Creates an ordinal's missing PVCs. Returns whether all are usable; a PVC pending deletion is waited for.
     pub(super) fn provide(&self, ordinal: usize, plan: &mut Plan) -> bool {
         let mut are_there = true;
         for (template, key) in self.of(ordinal) {
@@ -72,7 +73,7 @@ impl<'a> Claims<'a> {
         are_there
     }
 
-    /// Gives a template of a pod the volumes of an ordinal, in the place of those with their names.
+    /// Adds an ordinal's PVC volumes to a pod template, replacing volumes of the same names.
     pub(super) fn mount(&self, ordinal: usize, template: &mut Value) {
         if self.templates.is_empty() {
             return;
@@ -87,7 +88,7 @@ impl<'a> Claims<'a> {
         template["spec"]["volumes"] = volumes;
     }
 
-    /// The steps that give claims the owners that the policy asks for. `pods` are the set's, by ordinal.
+    /// The steps that set PVC owners according to the retention policy. `pods` are the set's pods by ordinal.
     pub(super) fn settle<'p>(
         &self,
         wanted: &Range<usize>,
@@ -105,13 +106,13 @@ impl<'a> Claims<'a> {
         if !steps.is_empty() || self.owner(None).is_some() {
             return steps;
         }
-        // Those of ordinals that have no pod any more must not go with the set either.
+        // Also release the PVCs of ordinals that no longer have a pod.
         let owned = self.world.dependents(self.workload.object.uid());
         let owned = owned.filter(|it| it.key.resource == Claim::RESOURCE);
         owned.filter_map(|claim| self.give(claim, "", None)).take(BURST).collect()
     }
 
-    /// Who is to own a claim, whose pod may be `leaving` for good.
+    /// The desired owner of a PVC. `leaving` is its pod, if that is being scaled away.
     fn owner(&self, leaving: Option<&Object>) -> Option<OwnerReference> {
         let policy = self.spec.persistent_volume_claim_retention_policy.as_ref()?;
         let deletes = |when: &Option<String>| when.as_deref() == Some("Delete");
@@ -120,7 +121,7 @@ impl<'a> Claims<'a> {
         Some(OwnerReference { controller: None, ..reference_to(owner) })
     }
 
-    /// The step that has a claim owned so, and neither by the set nor by the pod otherwise. One that another manages is left alone.
+    /// The step that replaces the set's and the pod's owner references with `owner`. Skips PVCs that have another controller.
     fn give(&self, claim: &Object, pod_uid: &str, owner: Option<OwnerReference>) -> Option<Step> {
         let is_ours =
             |it: &OwnerReference| [self.workload.object.uid(), pod_uid].contains(&&*it.uid);
@@ -133,7 +134,7 @@ impl<'a> Claims<'a> {
         Some(replace_references(&claim.key, claim.revision, &claim.metadata, after))
     }
 
-    /// Whether a claim is deleted, or is about to be for the pod or the set that it was to go with.
+    /// Whether a PVC is terminating, or about to be collected because its owning pod or set is gone.
     fn is_doomed(&self, claim: &Object) -> bool {
         let is_gone = |it: &OwnerReference| {
             [Pod::KIND, StatefulSet::KIND].contains(&it.kind.as_str())

@@ -1,17 +1,16 @@
-//! Which node may open which volume.
+//! Attach/detach controller: decides which node may open which volume.
 //!
 //! ```text
-//!   a pod on the node has the claim ─► VolumeAttachment, if the driver needs one ─► attached ─► listed in status.volumesAttached
-//!   no pod has, and the node does not say that it is in use ─► not listed ─► VolumeAttachment deleted ─► detached, gone
+//!   a pod on the node uses the PVC ─► VolumeAttachment, if the driver needs one ─► attached ─► listed in status.volumesAttached
+//!   no such pod, and not reported in use ─► not listed ─► VolumeAttachment deleted ─► detached
 //! ```
 //!
-//! A node holds a volume from the first of these to the last, and a volume for one writer is held by one node. The node says that it
-//! uses a volume before it looks whether it is listed, in the same object: so either it finds the volume gone, or the write that would
-//! take it away is refused.
+//! A node holds a volume from the first step to the last, and only one node holds a single-writer volume. The node reports a volume in use
+//! before checking that it is listed, in the same Node object. So either it sees the volume removed, or the removal fails with a conflict.
 //!
-//! No time takes a volume from a silent node, which may still be writing. An administrator does, by deleting the Node or by the taint
-//! `node.kubernetes.io/out-of-service`. A replicated volume is the exception, since whoever opens it fences the one before: it leaves a
-//! node that is given up as soon as its pods have.
+//! There is no force-detach timeout, because an unreachable node may still be writing. An administrator must delete the Node or add the
+//! taint `node.kubernetes.io/out-of-service`. Replicated volumes are the exception, since a new primary fences the old one: they detach
+//! from a lost node as soon as their pods are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +29,7 @@ use crate::volume_drivers::replicated;
 
 const COMPONENT: &str = "attachdetach-controller";
 
-/// See the module. Its keys are the names of nodes, so that one write lists all volumes that have come.
+/// The attach/detach controller. Keyed by node, so that one write lists all newly attached volumes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AttachDetachController;
 
@@ -72,13 +71,13 @@ impl Controller for AttachDetachController {
         dock.plan
     }
 
-    /// One for all: a node is given a volume on a world that has all that other nodes were given.
+    /// Serializes all nodes, so that each attachment decision sees all earlier ones.
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
         ObjectKey::new(Attachment::RESOURCE, "", "")
     }
 }
 
-/// Whether a pod or a Node has changed in nothing that matters here, as they mostly do.
+/// Whether a Pod or Node change is irrelevant to attachment, as most are.
 fn is_alike(change: &Change) -> bool {
     if let Some((before, after)) = change.before::<Node>().zip(change.after::<Node>()) {
         let (before, after): (&Node, &Node) = (before, after);
@@ -92,7 +91,7 @@ fn is_alike(change: &Change) -> bool {
     pods.is_some_and(|(before, after)| state(before) == state(after))
 }
 
-/// The nodes that an object is about, and those that may be waiting for what it holds.
+/// Collects the nodes that an object affects, including those that may be waiting for its volumes.
 fn concerned<'a>(world: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
     let called = |name: &str| world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
     let is_awaited = |name: &&str| !is_shared(world, name);
@@ -132,7 +131,7 @@ fn in_use(node: &Node) -> impl Iterator<Item = &str> {
     node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten()).map(String::as_str)
 }
 
-/// The nodes that hold the volume of a unique name.
+/// The nodes that hold the volume with this unique name.
 fn holders<'a>(world: &'a Cache, name: &str) -> BTreeSet<&'a str> {
     let listing = world.linked::<Node>(&IndexKey::Lists(name.to_owned()));
     let volumes = world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
@@ -142,15 +141,15 @@ fn holders<'a>(world: &'a Cache, name: &str) -> BTreeSet<&'a str> {
     listing.chain(attachments.map(|attachment| attachment.node.as_str())).collect()
 }
 
-/// A volume that pods of a node have.
+/// A volume that pods on a node use.
 struct DesiredAttachment<'a> {
     volume: &'a Volume,
     is_shared: bool,
-    /// Those that are not ending. For the others a volume stays, and none is brought.
+    /// The non-terminating pods. A terminating pod keeps a volume attached but does not trigger an attach.
     pods: Vec<&'a Pod>,
 }
 
-/// One node, as one plan finds and leaves it.
+/// One node's attachment state during a reconcile.
 struct NodeAttachments<'a> {
     world: &'a Cache,
     name: &'a str,
@@ -160,7 +159,7 @@ struct NodeAttachments<'a> {
 }
 
 impl<'a> NodeAttachments<'a> {
-    /// By their unique names.
+    /// The volumes that the node needs, by unique name.
     fn wanted(&self) -> BTreeMap<&'a str, DesiredAttachment<'a>> {
         let (world, mut wanted) = (self.world, BTreeMap::<_, DesiredAttachment<'a>>::new());
         let Some(node) = self.node.filter(|node| !is_off(Some(node))) else { return wanted };
@@ -221,7 +220,7 @@ impl<'a> NodeAttachments<'a> {
             let why = "Volume is already exclusively attached to one node and can't be attached to another";
             return self.tell(wish, &format!("Multi-Attach error for volume {shown:?} {why}"));
         }
-        // Nobody would attach a volume of a built-in driver whose CSIDriver is deleted.
+        // Built-in drivers have no attacher, so skip attachment even if their CSIDriver is deleted.
         let attaches = |driver: &&String| {
             !crate::volume_drivers::is_built_in(driver)
                 && world.named::<Driver>("", driver).is_none_or(|it| it.attaches)
@@ -257,13 +256,13 @@ impl<'a> NodeAttachments<'a> {
     }
 }
 
-/// Whether all claims of these bytes let several nodes open them.
+/// Whether all PVCs of this volume allow multi-node access.
 fn is_shared(world: &Cache, name: &str) -> bool {
     let mut volumes = world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
     volumes.all(|volume| volume.claim(world).is_none_or(|claim: &Claim| volume.is_shared_by(claim)))
 }
 
-/// The step that lists these volumes, if the node has said nothing since.
+/// The step that sets `volumesAttached`, conditional on the Node's resourceVersion.
 fn list(node: &Object, names: &BTreeSet<&str>) -> Step {
     let all: Vec<_> = names.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
     let attached = Some(all).filter(|all| !all.is_empty());

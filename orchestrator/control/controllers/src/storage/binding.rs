@@ -1,11 +1,11 @@
-//! The way of a claim to its volume.
+//! PVC binder (the claim side of Kubernetes' PersistentVolume controller).
 //!
-//! A claim that names none takes, in this order: a volume that is kept for it; the smallest free one that will do, unless its class
-//! waits for the first pod; the default class, if it has said nothing of a class; what the provisioner of its class makes.
-//! A pod that has come to its node without the scheduler counts as a first pod too. (Kubernetes lets it wait for ever.)
+//! A PVC without `volumeName` gets, in order: a PV pre-bound to it; the smallest suitable available PV, unless its class is
+//! WaitForFirstConsumer; the default StorageClass, if it specifies none; a dynamically provisioned PV. A pod that bypassed the scheduler
+//! also counts as a first consumer. (In Kubernetes it waits forever.)
 //!
-//! Each plan is one write, over the revision that it was decided on: the volume names the claim, the claim names the volume, the
-//! claim's status says so. Whoever leads next goes on from any of these.
+//! Each plan is one conditional write: the PV's `claimRef`, then the PVC's `volumeName`, then the PVC's status. A new leader can resume
+//! from any step.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::volume_drivers;
 
 pub(super) const COMPONENT: &str = "persistentvolume-controller";
 
-/// See the module. Its keys are claims.
+/// The PVC binder, keyed by PVC.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Binder;
 
@@ -76,7 +76,7 @@ impl Controller for Binder {
         }
     }
 
-    /// Claims that choose among the same volumes do so one after the other: at once, all would choose the same.
+    /// Serializes PVCs that compete for the same PVs: concurrent plans would all choose the same one.
     fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let class =
             world.get::<Claim>(key).filter(|it| it.volume.is_none()).map(|it| &it.shape.class);
@@ -96,7 +96,7 @@ enum BindAction {
     Rest,
 }
 
-/// For a claim that names no volume.
+/// Reconciles a PVC without `volumeName`.
 fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
     let class = claim.class(world);
     let free = || match host(world, claim) {
@@ -134,14 +134,14 @@ fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
     }
 }
 
-/// The node of a pod that has not waited for the claim to be bound, and its name.
+/// The name and Node of a pod that was bound before its PVC.
 fn host<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
     let pods = users(world, claim).filter(|pod| pod.active());
     let mut nodes = pods.filter_map(|pod| Some((&*pod.node, &**world.node(&pod.node)?)));
     nodes.find(|(_, node)| !is_off(Some(node)))
 }
 
-/// The newest of those that are marked.
+/// The newest StorageClass that is marked as the default.
 fn default_class(world: &Cache) -> Option<&str> {
     let marked =
         world.all::<Class>().filter_map(|(_, it)| Some((Reverse(it.default_since?), &it.name)));
@@ -153,11 +153,11 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
         BindAction::Write(claim.head.patch(None, json!({"metadata": {"annotations": notes}})))
     };
     match &claim.provisioning.node {
-        // The provisioner that would give the node back may have run on it.
+        // The provisioner that would clear the selection may have run on that node.
         Some(node) if is_off(world.node(node).map(|it| &**it)) => {
             return annotate(json!({SELECTED_NODE: null}));
         }
-        // Its driver says why.
+        // The driver reports the error.
         None if class.waits && volume_drivers::refusal(claim, class).is_some() => {
             return BindAction::Rest;
         }
@@ -177,7 +177,7 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
     match &class.provisioner {
         None => {
             let why = format!(
-                "no volume of class {} is free that would do, and nobody makes any",
+                "no available volume of class {} matches, and the class has no provisioner",
                 class.name
             );
             BindAction::Tell((Severity::Warning, "FailedBinding", why))
@@ -192,7 +192,7 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
     }
 }
 
-/// For a claim that names a volume, whether it wishes for it or has it.
+/// Reconciles a PVC with `volumeName`, whether pre-bound or bound.
 fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
     let denied = |lost: &'static str, why: String| match claim.phase.as_str() {
         _ if !claim.completed => BindAction::Tell((Severity::Warning, "FailedBinding", why)),
@@ -222,7 +222,7 @@ fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
     }
 }
 
-/// For a claim and a volume that name each other. From then on, size and attributes in the status are written by who changes them.
+/// Completes a mutual binding. Later size and attribute changes are written to the status by the component that makes them.
 fn complete(claim: &Claim, volume: &Volume) -> BindAction {
     if !claim.completed {
         let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});

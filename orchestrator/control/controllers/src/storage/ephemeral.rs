@@ -1,5 +1,5 @@
-//! Claims that live as long as a pod: one for each of its volumes of the source `ephemeral`. The pod owns them, so the collector
-//! deletes them after it.
+//! Generic ephemeral volume controller: creates a PVC for each `ephemeral` volume of a pod. The pod owns the PVCs, so they are
+//! garbage-collected with it.
 
 use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::workload::ownership::reference_to;
 
 const COMPONENT: &str = "ephemeral-volume-controller";
 
-/// See the module. Its keys are pods.
+/// The ephemeral volume controller, keyed by pod.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EphemeralClaims;
 
@@ -52,7 +52,7 @@ impl Controller for EphemeralClaims {
         _: Verb,
         message: &str,
     ) -> Option<EventRecord> {
-        let message = format!("the claim of an ephemeral volume is refused: {message}");
+        let message = format!("failed to create the PVC of an ephemeral volume: {message}");
         Some(world.object(key)?.notice(COMPONENT, Severity::Warning, "FailedBinding", message))
     }
 }
@@ -62,7 +62,7 @@ fn missing<'a>(world: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a Claim
     made.filter(move |it| world.named::<Claim>(&pod.key.namespace, &it.name).is_none())
 }
 
-/// The claim that a template makes.
+/// Builds a PVC from a template.
 pub(crate) fn claim_from(template: &Value, namespace: &str, name: &str) -> Value {
     let mut metadata = json!({"name": name, "namespace": namespace});
     for field in ["labels", "annotations"] {

@@ -1,4 +1,4 @@
-//! By what the objects of storage are found. The world keeps each under all its links, so no plan walks all claims, volumes or pods.
+//! Secondary index keys for storage objects. The cache indexes each object under all its keys, so no reconcile scans all PVCs, PVs or pods.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
@@ -6,40 +6,40 @@ use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 use super::{claim_key, listed};
 use crate::object::{Object, TypedView};
 
-/// Something that objects have in common.
+/// A secondary index key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum IndexKey {
-    /// Pods that name a claim.
+    /// Pods that reference a PVC.
     Uses(ObjectKey),
-    /// Claims that name a volume.
+    /// PVCs that reference a PV.
     Names(String),
-    /// Claims of a class that name no volume.
+    /// Unbound PVCs of a StorageClass.
     Unbound(String),
-    /// Those of them for which a node is selected, by the node.
+    /// Unbound PVCs with this selected node.
     Selected(String),
-    /// Volumes that are kept for a claim.
+    /// PVs whose `claimRef` names a PVC.
     KeptFor(ObjectKey),
-    /// Volumes of a class that are kept for nobody.
+    /// PVs of a StorageClass that have no `claimRef`.
     Free(String),
-    /// Volumes with a unique name. Two may be the same bytes.
+    /// PVs with this unique name. Several may refer to the same storage.
     Called(String),
-    /// Claims and volumes of a VolumeAttributesClass.
+    /// PVCs and PVs of a VolumeAttributesClass.
     Tuned(String),
     /// Attachments of a volume.
     Attaches(String),
     /// Attachments to a node.
     AttachesTo(String),
-    /// Nodes that may open the volume with a unique name.
+    /// Nodes that list this unique name in `volumesAttached`.
     Lists(String),
-    /// Capacities for a class.
+    /// CSIStorageCapacities of a StorageClass.
     RoomFor(String),
-    /// Replicated volumes of which a node has a copy.
+    /// ReplicatedVolumes with a replica on a node.
     Keeps(String),
-    /// Allotments and replicated volumes that begin as copies of what has a handle.
+    /// Allotments and ReplicatedVolumes cloned from this handle.
     CopyOf(String),
 }
 
-/// Those of an object; most have none.
+/// The index keys of an object; most have none.
 pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
     match &object.view {
         TypedView::Pod(pod) => {

@@ -1,7 +1,7 @@
-//! Finalizers that keep what is deleted while it is in use: a claim while a pod on a node has it, a volume while a claim has it or it is
-//! attached, a VolumeAttributesClass while one of the two names it.
+//! Storage object in use protection: finalizers keep a PVC while a bound pod uses it, a PV while it is bound or attached, and a
+//! VolumeAttributesClass while either references it.
 //!
-//! The API gives each its finalizer when it is made. One that somebody has replaced without it gets it again.
+//! The API server adds each finalizer at creation. This controller restores it if an update drops it.
 
 use podium_types::kind::resources;
 use podium_types::storage::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
@@ -15,7 +15,6 @@ use crate::object::{Object, Typed, TypedView};
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Protection;
 

@@ -1,7 +1,7 @@
-//! The phases of a volume, and what becomes of it when its claim is gone.
+//! PersistentVolume phases and reclaiming.
 //!
-//! A volume that has had a claim is `Released`, and no other claim gets it: it has somebody's bytes. Its driver deletes it then, if its
-//! policy says so. The world has every object, and a claim is older than any mention of its uid: so one that is not there is gone.
+//! A PV whose PVC is gone becomes `Released` and is not rebound, because it holds a user's data. Its driver deletes it if the reclaim
+//! policy requires. The cache has every object, and a PVC predates any reference to its UID, so a missing PVC has been deleted.
 
 use podium_types::storage::BOUND_BY_CONTROLLER;
 use podium_types::{Now, ObjectKey, Step};
@@ -15,7 +15,7 @@ use crate::object::Typed;
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
 
-/// See the module. Its keys are volumes.
+/// The PV phase controller, keyed by PV.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Reclaimer;
 
@@ -59,12 +59,17 @@ fn next(world: &Cache, volume: &Volume, now: Now) -> Option<Step> {
         return if planted_bugs::active(Bug::OfferReleasedVolume) {
             free()
         } else if volume.is_deleted_after && has_no_driver {
-            enter("Failed", Some("no driver deletes this volume: delete it and its bytes by hand"))
+            enter(
+                "Failed",
+                Some(
+                    "no driver can delete this volume: delete the PersistentVolume and its data by hand",
+                ),
+            )
         } else {
             enter("Released", None)
         };
     };
-    // Of two volumes that were kept for one claim, the other has won. Nothing was ever written to this one.
+    // If two PVs were reserved for one PVC and the other was bound, this one was never written to.
     match claim.volume.as_ref()? {
         name if *name == volume.head.key.name => enter("Bound", None),
         _ if volume.was_provisioned && volume.is_deleted_after => enter("Released", None),

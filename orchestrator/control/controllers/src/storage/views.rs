@@ -1,4 +1,4 @@
-//! The kinds of storage as controllers see them: what they decide by, and what follows from two of them alone.
+//! Cached views of the storage kinds (PVC, PV, StorageClass, VolumeAttachment and the CSI objects), and the rules for matching them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::pod::{ClaimUse, rest_of};
 use crate::scheduler::node_affinity;
 use crate::selector::{Labels, selects};
 
-/// On a claim: the node that the scheduler has selected last, and when. It stays when a provisioner gives the node back.
+/// PVC annotation with the last selected node and the time. It remains after a provisioner clears the selection.
 const TRIED: &str = "podium.dev/last-selected-node";
-/// Between two selections for one claim, so that a provisioner that refuses all is not asked as fast as both can write.
+/// Minimum interval between node selections for one PVC, which prevents a hot loop with a provisioner that rejects every node.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// Which object a view is of.
+/// The identity and revision of a view's object.
 #[derive(Debug)]
 pub(crate) struct ObjectIdentity {
     pub(crate) key: Arc<ObjectKey>,
@@ -40,42 +40,42 @@ pub(crate) struct ObjectIdentity {
 pub struct Claim {
     pub(crate) head: ObjectIdentity,
     pub(crate) shape: VolumeProperties,
-    /// Whether it says anything of a class, if only that it wants none.
+    /// Whether a storage class is specified, even an empty one.
     pub(crate) names_class: bool,
     pub(crate) selector: Option<LabelSelector>,
-    /// What it begins as a copy of: `dataSourceRef`, or else `dataSource`.
+    /// `dataSourceRef`, or else `dataSource`.
     pub(crate) source: Option<Value>,
     /// `status.conditions`.
     pub(crate) conditions: Vec<Value>,
-    /// The volume that it names.
+    /// `spec.volumeName`.
     pub(crate) volume: Option<String>,
-    /// The uid of its controller.
+    /// The UID of the PVC's controller.
     owner: Option<String>,
     pub(crate) provisioning: Provisioning,
-    /// Whether it has ever had its volume.
+    /// Whether binding has ever completed.
     pub(crate) completed: bool,
     pub(crate) phase: String,
-    /// The VolumeAttributesClasses that it has or is about to have.
+    /// The current and pending VolumeAttributesClasses.
     pub(crate) tunings: Vec<String>,
     /// `status.capacity`.
     pub(crate) capacity: Quantity,
 }
 
-/// How far it is with having a volume made for a claim.
+/// The dynamic provisioning state of a PVC.
 #[derive(Debug)]
 pub(crate) struct Provisioning {
-    /// Who is asked.
+    /// The requested provisioner.
     pub(crate) provisioner: Option<String>,
-    /// For which node.
+    /// The selected node.
     pub(crate) node: Option<String>,
     /// See [`TRIED`].
     pub(crate) tried: Option<(String, Timestamp)>,
 }
 
-/// What a claim asks for, and a volume has.
+/// The properties that a PVC requests and a PV provides.
 #[derive(Debug)]
 pub(crate) struct VolumeProperties {
-    /// Empty for none.
+    /// The StorageClass name; empty for none.
     pub(crate) class: String,
     pub(crate) size: Quantity,
     pub(crate) modes: Vec<&'static str>,
@@ -90,20 +90,20 @@ pub struct Volume {
     pub(crate) head: ObjectIdentity,
     pub(crate) shape: VolumeProperties,
     labels: Labels,
-    /// The claim that it is kept for, with its uid once the two have met.
+    /// `claimRef`: the PVC's key, and its UID once bound.
     pub(crate) kept_for: Option<(ObjectKey, Option<String>)>,
-    /// Whether the cluster has chosen that claim.
+    /// Whether the controller, rather than a user, set `claimRef`.
     pub(crate) was_chosen: bool,
     pub(crate) was_provisioned: bool,
-    /// Whether a restore hold keeps all nodes from using it.
+    /// Whether a restore hold keeps all nodes from using the PV.
     pub(crate) is_on_hold: bool,
-    /// Whether it is deleted with its claim.
+    /// Whether the reclaim policy is `Delete`.
     pub(crate) is_deleted_after: bool,
     /// Driver and handle.
     pub(crate) csi: Option<(String, String)>,
     /// See [`storage::unique_name`].
     pub(crate) unique_name: Option<String>,
-    /// Where it can be opened; everywhere if there are none.
+    /// The node affinity terms; empty for all nodes.
     pub(crate) places: Vec<NodeSelectorTerm>,
     pub(crate) phase: String,
 }
@@ -112,23 +112,23 @@ pub struct Volume {
 #[derive(Debug)]
 pub struct Class {
     pub(crate) name: String,
-    /// `None` if its volumes are made by hand.
+    /// `None` for static provisioning.
     pub(crate) provisioner: Option<String>,
-    /// Whether its claims wait for their first pod.
+    /// Whether the binding mode is `WaitForFirstConsumer`.
     pub(crate) waits: bool,
-    /// When it was made, if it is marked as the default.
+    /// The creation time, if this is a default class.
     pub(crate) default_since: Option<Timestamp>,
-    /// Where its volumes may be made; everywhere if there are none.
+    /// `allowedTopologies`; empty for all nodes.
     pub(crate) places: Vec<NodeSelectorTerm>,
     pub(crate) terms: ClassParameters,
 }
 
-/// What a class tells its provisioner.
+/// The provisioning settings of a StorageClass.
 #[derive(Debug)]
 pub(crate) struct ClassParameters {
     pub(crate) parameters: std::collections::BTreeMap<String, String>,
     pub(crate) mount_options: Vec<String>,
-    /// Whether its volumes outlive their claims.
+    /// Whether the reclaim policy is `Retain`.
     pub(crate) retains: bool,
 }
 
@@ -139,7 +139,7 @@ pub struct Attachment {
     pub(crate) volume: String,
     pub(crate) node: String,
     pub(crate) is_attached: bool,
-    /// Why the driver has not attached it.
+    /// The driver's attach error.
     pub(crate) error: Option<String>,
 }
 
@@ -147,13 +147,13 @@ pub struct Attachment {
 #[derive(Debug)]
 pub struct Driver {
     pub(crate) attaches: bool,
-    /// Whether CSIStorageCapacities say where it has room.
+    /// Whether the driver publishes CSIStorageCapacity objects.
     pub(crate) tells_room: bool,
-    /// Whether pods with its volumes are kept off nodes that it does not run on.
+    /// `preventPodSchedulingIfMissing`: whether pods are kept off nodes that lack the driver.
     pub(crate) must_be_there: bool,
 }
 
-/// A CSINode: its drivers, and how many volumes each can have there if it has a limit.
+/// A CSINode: its drivers, each with an optional volume limit.
 #[derive(Debug)]
 pub struct NodeDrivers(pub(crate) Vec<(String, Option<usize>)>);
 
@@ -164,7 +164,7 @@ pub struct Capacity {
     /// `None` selects no node.
     pub(crate) nodes: Option<LabelSelector>,
     pub(crate) free: Option<Quantity>,
-    /// The size of the largest volume.
+    /// `maximumVolumeSize`.
     pub(crate) largest: Option<Quantity>,
 }
 
@@ -208,7 +208,7 @@ impl ObjectIdentity {
         Self { key: Arc::clone(key), uid: object::uid(object).to_owned(), revision, terminating }
     }
 
-    /// The step that changes the object, if nobody has since.
+    /// The step that patches the object, conditional on its resourceVersion.
     pub(crate) fn patch(&self, subresource: Option<&'static str>, mut patch: Value) -> Step {
         patch["metadata"]["uid"] = json!(self.uid);
         patch["metadata"]["resourceVersion"] = json!(self.revision.to_string());
@@ -265,18 +265,18 @@ impl Claim {
         })
     }
 
-    /// Whether it is the one that a pod means: an ephemeral volume takes none that merely has its name.
+    /// Whether this PVC satisfies a pod's reference. An ephemeral volume requires ownership, not just a matching name.
     pub(crate) fn serves(&self, wanted: &ClaimUse) -> bool {
         wanted.made.as_ref().is_none_or(|made| self.owner.as_deref() == Some(&*made.pod_uid))
     }
 
-    /// The step that asks for its volume to be made for a node.
+    /// The step that requests provisioning for a node.
     pub(crate) fn select(&self, node: &str, now: Now) -> Step {
         let notes = json!({storage::SELECTED_NODE: node, TRIED: format!("{node} {}", now.time())});
         self.head.patch(None, json!({"metadata": {"annotations": notes}}))
     }
 
-    /// How long it is until a node may be selected again.
+    /// The time until a node may be selected again.
     pub(crate) fn pause(&self, now: Now) -> Option<Duration> {
         rest_of(PAUSE, self.provisioning.tried.as_ref()?.1, now)
     }
@@ -289,13 +289,13 @@ impl Claim {
         world.named::<Class>("", &self.shape.class).map(|class| &**class)
     }
 
-    /// Its volume, if the two name each other.
+    /// The bound PV, if the two reference each other.
     pub(crate) fn bound<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", self.volume.as_ref()?)?;
         volume.has_met(self).then_some(volume)
     }
 
-    /// The volume that is kept for it and will do, while it names none. One that it has met comes first.
+    /// A suitable PV reserved for this unbound PVC, preferring one that references it by UID.
     pub(crate) fn reserved<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let kept = world.linked::<Volume>(&IndexKey::KeptFor((*self.head.key).clone()));
         let kept = kept.filter(|volume| volume.has_met(self) || volume.awaits(self));
@@ -303,7 +303,7 @@ impl Claim {
             .min_by_key(|volume| !volume.has_met(self))
     }
 
-    /// The free volumes that it could have, the smallest first.
+    /// The suitable available PVs, smallest first.
     pub(crate) fn offers<'a>(&self, world: &'a Cache) -> Vec<&'a Volume> {
         let is_selected = |volume: &&Volume| {
             self.selector.as_ref().is_none_or(|selector| selects(selector, Some(&volume.labels)))
@@ -342,23 +342,23 @@ impl Volume {
         })
     }
 
-    /// Whether it is kept for this very claim.
+    /// Whether `claimRef` references this PVC by UID.
     pub(crate) fn has_met(&self, claim: &Claim) -> bool {
         matches!(&self.kept_for, Some((key, Some(uid))) if *uid == claim.head.uid && *key == *claim.head.key)
     }
 
-    /// Whether it is kept for whichever claim has this one's name.
+    /// Whether `claimRef` references this PVC by name only.
     pub(crate) fn awaits(&self, claim: &Claim) -> bool {
         matches!(&self.kept_for, Some((key, None)) if *key == *claim.head.key)
     }
 
-    /// The claim that it has met, while that is there.
+    /// The PVC that `claimRef` references by UID, if it exists.
     pub(crate) fn claim<'a>(&self, world: &'a Cache) -> Option<&'a Claim> {
         let claim: &Claim = world.get::<Claim>(&self.kept_for.as_ref()?.0)?;
         self.has_met(claim).then_some(claim)
     }
 
-    /// Why it will not do for a claim. Who keeps a volume for a claim has decided about its class.
+    /// The reason why the PV cannot satisfy a PVC. The class is not checked for a pre-bound PV.
     pub(crate) fn misfit(&self, claim: &Claim) -> Option<&'static str> {
         let (has, wants) = (&self.shape, &claim.shape);
         let against = [
@@ -366,19 +366,19 @@ impl Volume {
             (has.size < wants.size, "it is too small"),
             (
                 self.kept_for.is_none() && has.class != wants.class,
-                "its storageClassName is another",
+                "its storageClassName does not match",
             ),
-            (has.is_block != wants.is_block, "its volumeMode is another"),
+            (has.is_block != wants.is_block, "its volumeMode does not match"),
             (
                 !wants.modes.iter().all(|it| has.modes.contains(it)),
                 "it lacks one of the accessModes",
             ),
-            (has.tuning != wants.tuning, "its volumeAttributesClassName is another"),
+            (has.tuning != wants.tuning, "its volumeAttributesClassName does not match"),
         ];
         against.into_iter().find_map(|(holds, why)| holds.then_some(why))
     }
 
-    /// Whether several nodes may open it for a claim: all may write, or none does.
+    /// Whether several nodes may attach the PV for a PVC (ReadWriteMany or ReadOnlyMany).
     pub(crate) fn is_shared_by(&self, claim: &Claim) -> bool {
         self.shape.modes.contains(&"ReadWriteMany") || claim.shape.modes == ["ReadOnlyMany"]
     }
@@ -387,12 +387,12 @@ impl Volume {
         !self.is_on_hold && is_among(&self.places, node)
     }
 
-    /// The name of its VolumeAttachment for a node, if it is a driver's.
+    /// The name of a CSI volume's VolumeAttachment for a node.
     pub(crate) fn attachment_name(&self, node: &str) -> Option<String> {
         self.csi.as_ref().map(|(driver, handle)| storage::attachment_name(driver, handle, node))
     }
 
-    /// The step that gives it to a claim.
+    /// The step that binds the PV to a PVC.
     pub(crate) fn give_to(&self, claim: &Claim) -> Step {
         let ObjectKey { namespace, name, .. } = &*claim.head.key;
         let mut patch = json!({"spec": {"claimRef": {
@@ -452,7 +452,7 @@ impl Attachment {
         })
     }
 
-    /// Its volume, if it has the name that the cluster gives: others are the business of who has made them.
+    /// The attachment's PV, if the attachment has the controller-generated name. Others are left to their creators.
     pub(crate) fn of_cluster<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", &self.volume)?;
         (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
@@ -503,7 +503,7 @@ fn is_among(places: &[NodeSelectorTerm], node: &Node) -> bool {
     places.is_empty() || places.iter().any(|term| node_affinity::matches(term, node))
 }
 
-/// A text that is there and not empty.
+/// The string at `path`, if present and non-empty.
 fn text(object: &Value, path: &[&str]) -> Option<String> {
     str_at(object, path).filter(|text| !text.is_empty()).map(str::to_owned)
 }

@@ -1,4 +1,4 @@
-//! The two kinds that stand for the bytes of a built-in driver, as far as those who order, grow and erase bytes need not tell them apart.
+//! Common interface to Allotment and ReplicatedVolume, the backing objects of built-in volumes, for provisioning, expansion and erasure.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
@@ -8,10 +8,10 @@ use super::has_left;
 use crate::cache::Cache;
 use crate::object::{Object, Typed, TypedView};
 
-/// See the module.
+/// The backing object of a built-in volume.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BackingVolume<'a> {
-    /// One file, or one folder of a server.
+    /// One local file or one NFS directory.
     Single(&'a Allotment),
     /// A file on each of several machines.
     Replicated(&'a ReplicatedVolume),
@@ -26,7 +26,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// What a handle stands for.
+    /// Resolves a volume handle.
     pub(super) fn named(world: &'a Cache, handle: &str) -> Option<(&'a Object, Self)> {
         let object = [Allotment::RESOURCE, ReplicatedVolume::RESOURCE]
             .into_iter()
@@ -34,7 +34,7 @@ impl<'a> BackingVolume<'a> {
         Some((object, Self::of(object)?))
     }
 
-    /// `namespace/name` of the claim for which it was made.
+    /// `namespace/name` of the PVC that the storage was provisioned for.
     pub(super) fn claim(self) -> &'a str {
         match self {
             Self::Single(it) => &it.spec.claim,
@@ -42,7 +42,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// The uid of who it is made for, until something holds it.
+    /// The UID of the requesting object, until a PV or snapshot references the storage.
     pub(super) fn made_for(self) -> &'a str {
         match self {
             Self::Single(it) => &it.spec.made_for,
@@ -50,7 +50,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// The handle of what it begins as a copy of; empty if it begins empty.
+    /// The handle of the clone source; empty for a blank volume.
     pub(super) fn source(self) -> &'a str {
         match self {
             Self::Single(it) => it.spec.source.trim_start_matches(SOURCE_PREFIX),
@@ -58,7 +58,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// Whether it is still to be filled from its [source](Self::source).
+    /// Whether the storage has yet to be populated from its [source](Self::source).
     pub(super) fn needs_source(self) -> bool {
         let is_filled = match self {
             Self::Single(it) => it.status.was_made(),
@@ -67,7 +67,7 @@ impl<'a> BackingVolume<'a> {
         !is_filled && !self.is_to_be_erased()
     }
 
-    /// How large it is ordered, and how large it is.
+    /// The requested and the actual size.
     pub(super) fn bytes(self) -> (u64, u64) {
         match self {
             Self::Single(it) => (it.spec.bytes, it.status.bytes),
@@ -82,7 +82,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// Whether nothing is left of it in this cluster.
+    /// Whether none of the data remains in this cluster.
     pub(super) fn is_erased(self, world: &Cache) -> bool {
         let erased = Some(AllotmentPhase::Erased);
         match self {
@@ -96,7 +96,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    /// What a node says that it cannot do, with its name.
+    /// An error reported by a node, prefixed with the node's name.
     pub(super) fn complaint(self) -> Option<String> {
         let (node, message) = match self {
             Self::Single(it) => Some((&it.spec.node_name, &it.status.message)),

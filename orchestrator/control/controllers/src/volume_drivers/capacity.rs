@@ -1,6 +1,7 @@
-//! A CSIStorageCapacity for each class of `local.podium.dev` or `replicated.podium.dev` and each machine that has told of its room.
+//! CSIStorageCapacity publisher: one object per StorageClass of `local.podium.dev` or `replicated.podium.dev` and per machine that reports
+//! free space.
 //!
-//! Keys stand for pairs: the class in the place of a namespace, and the node.
+//! Each key is a pair: the class in the namespace field and the node in the name field.
 
 use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::names::derived;
@@ -16,7 +17,6 @@ use crate::storage::{Capacity, Class};
 
 const NAMESPACE: &str = "kube-system";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CapacityController;
 
@@ -79,7 +79,7 @@ impl Controller for CapacityController {
     }
 }
 
-/// The bytes that are left on a disk of a machine; on each, if none is named.
+/// The free bytes on a machine's named disk, or on each disk if `disk` is empty.
 pub(super) fn rooms<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterator<Item = u64> {
     let usable = said(machine).iter().filter(move |room| disk.is_empty() || disk == room.disk);
     usable.map(|room| room.bytes)

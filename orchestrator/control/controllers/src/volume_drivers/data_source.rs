@@ -1,6 +1,6 @@
-//! What a claim's `dataSource` stands for: another claim of its namespace, or a snapshot there.
+//! Resolution of a PVC's `dataSource`: a PVC or VolumeSnapshot in the same namespace.
 //!
-//! A replicated volume is never read as it is, since no one copy holds still. It is snapshotted for the claim, and that is the source.
+//! A replicated volume is never cloned directly, because no replica is quiescent. A temporary snapshot of it serves as the source.
 
 use podium_types::Step;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
@@ -13,23 +13,23 @@ use crate::storage::Claim;
 use crate::volume_snapshot::{self, Content, Snapshot};
 
 const MIB: u64 = 1 << 20;
-/// No file system is smaller, whatever its claim has asked for.
+/// The minimum file system size, regardless of the PVC's request.
 const SMALLEST_BYTES: u64 = 16 * MIB;
 
-/// How far it is with a source.
+/// The state of a data source.
 pub(super) enum DataSource {
-    /// This Allotment is to be copied, on this node.
+    /// The Allotment to copy, and its node.
     At(String, String),
-    /// It has to be made first: by this step, or by the nodes.
+    /// The source must be created first, by this step or by the nodes.
     Coming(Option<Step>),
 }
 
-/// The name of the snapshot that is taken of a replicated source for a claim. It goes when the claim has its volume.
+/// The name of the temporary snapshot of a replicated source. It is deleted once the PVC has its volume.
 pub(super) fn go_between(claim: &Claim) -> String {
     format!("source-{}", claim.head.uid)
 }
 
-/// What to copy, or why there is nothing yet.
+/// Resolves the data source, or explains why it is not available.
 pub(super) fn find(world: &Cache, claim: &Claim, named: &Value) -> Result<DataSource, String> {
     let field = |name| str_at(named, &[name]).unwrap_or_default();
     let (namespace, kind, name) = (&claim.head.key.namespace, field("kind"), field("name"));
@@ -52,7 +52,7 @@ fn behind(world: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, Stri
         {
             let is_there = world.node(&spec.node_name).is_some() && !object.terminating();
             if !is_there || status.phase != Some(AllotmentPhase::Ready) {
-                return Err("has lost its bytes".to_owned());
+                return Err("has lost its data".to_owned());
             }
             fits(claim, spec.block, status.bytes)?;
             Ok(DataSource::At(handle.to_owned(), spec.node_name.clone()))
@@ -72,30 +72,30 @@ fn behind(world: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, Stri
                 }
             }
         }
-        Some(_) | None => Err("is on no disk of the machines".to_owned()),
+        Some(_) | None => Err("is not stored on a local disk".to_owned()),
     }
 }
 
 fn fits(claim: &Claim, is_block: bool, size: u64) -> Result<(), String> {
     if is_block != claim.shape.is_block {
-        return Err("has another volumeMode".to_owned());
+        return Err("has a different volumeMode".to_owned());
     }
-    // Quotas count what is asked for.
+    // ResourceQuota counts the requested size.
     if bytes(claim.shape.size).next_multiple_of(MIB).max(SMALLEST_BYTES) < size {
-        return Err(format!("has {}, and its copy asks for less", quantity(size)));
+        return Err(format!("has {}, but this PVC requests less", quantity(size)));
     }
     Ok(())
 }
 
 fn of_claim<'a>(world: &'a Cache, namespace: &str, name: &str) -> Result<&'a str, &'static str> {
     let claim = world.named::<Claim>(namespace, name).filter(|claim| !claim.head.terminating);
-    let volume = claim.ok_or("is not there")?.bound(world).ok_or("has no volume yet")?;
-    handle_of(volume).ok_or("is of another driver")
+    let volume = claim.ok_or("does not exist")?.bound(world).ok_or("has no volume yet")?;
+    handle_of(volume).ok_or("belongs to another driver")
 }
 
 fn of_snapshot<'a>(world: &'a Cache, namespace: &str, name: &str) -> Result<&'a str, &'static str> {
-    let snapshot = Snapshot::named(world, namespace, name).ok_or("is not there")?;
+    let snapshot = Snapshot::named(world, namespace, name).ok_or("does not exist")?;
     let content: Content<'a> =
         snapshot.bound(world).filter(Content::is_ready).ok_or("is not ready")?;
-    content.handle().filter(|_| is_on_disks(content.driver())).ok_or("is of another driver")
+    content.handle().filter(|_| is_on_disks(content.driver())).ok_or("belongs to another driver")
 }

@@ -1,4 +1,4 @@
-//! The end of a volume that a built-in driver has made: by the policy `Delete` its bytes go first, by `Retain` they stay.
+//! PersistentVolume reclaim for the built-in drivers: `Delete` erases the data before removing the PV, and `Retain` keeps it.
 
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
@@ -13,7 +13,6 @@ use crate::storage::{Claim, IndexKey, Volume, tell};
 
 const COMPONENT: &str = "disk-deleter";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Deleter;
 
@@ -47,7 +46,7 @@ impl Controller for Deleter {
                 return tell(world, key, COMPONENT, (Severity::Warning, "VolumeFailedDelete", why));
             }
             (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
-            // Until the Allotment knows that it is in use, this volume is all that says so.
+            // Until the Allotment is marked in use, this PV is the only record of that.
             (Some((_, it)), false) if !it.made_for().is_empty() => None,
             (Some(_), false) if may_become_due(volume) => None,
             (_, _) => let_go(object),
@@ -56,7 +55,7 @@ impl Controller for Deleter {
     }
 }
 
-/// Whether its bytes are to go. The phase alone is not enough: it is a moment behind an administrator who gives the volume to a claim.
+/// Whether the PV's data should be erased. The phase alone is insufficient: it lags when an administrator rebinds the PV to a PVC.
 pub(super) fn is_due(world: &Cache, volume: &Volume) -> bool {
     if volume.head.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
         return true;

@@ -1,11 +1,12 @@
-//! The life of an Allotment or a ReplicatedVolume, and the one place where bytes are ordered to be erased.
+//! Lifecycle controller for Allotments and ReplicatedVolumes, and the only code that requests their erasure.
 //!
 //! ```text
-//!   made for somebody ──(a volume or a snapshot holds it)──► in use ──(deleted)──┐
-//!           └──(that somebody is gone, or served otherwise)──► deleted ──────────┴──(nobody holds or copies it)──► erase ──► gone
+//!   requested ──(referenced by a PV or snapshot)──► in use ──(deleted)──┐
+//!       └──(requester gone or bound elsewhere)──► deleted ──────────────┴──(no reference or clone)──► erase ──► gone
 //! ```
 //!
-//! One that was used and is no longer referenced is kept: its volume had the policy `Retain`. Nothing is erased while a node may have it mounted.
+//! Storage that was used and is no longer referenced is kept: its PV had the policy `Retain`. Nothing is erased while a node may have it
+//! mounted.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::Allotment;
@@ -26,7 +27,6 @@ use crate::scheduler::filter;
 use crate::storage::{Claim, IndexKey, Volume, listed};
 use crate::volume_snapshot::Content;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VolumeLifecycle;
 
@@ -120,7 +120,7 @@ fn detached(change: &Change) -> impl Iterator<Item = &str> {
     removed.filter_map(|name| Some(name.split_once('^')?.1))
 }
 
-/// Whether something is still to be filled from it, or a replicated volume is ordered to fill it.
+/// Whether the storage is the source of a pending clone or the target of a replicated volume's snapshot.
 fn is_in_a_copying(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
     let link = IndexKey::CopyOf(name.to_owned());
     let singles = world.linked::<Allotment>(&link).map(BackingVolume::Single);
@@ -130,11 +130,11 @@ fn is_in_a_copying(world: &Cache, name: &str, holding: BackingVolume<'_>) -> boo
         || source.and_then(|it| it.spec.snapshot.as_ref()).is_some_and(|it| it.name == name)
 }
 
-/// Whether the claim or the content with this uid may still take it.
+/// Whether the PVC or VolumeSnapshotContent with this UID may still use the storage.
 fn is_awaited(world: &Cache, name: &str, uid: &str) -> bool {
     world.by_uid(uid).is_some_and(|object| {
         let taken = Claim::of(&object.view).and_then(|claim| claim.volume.as_deref());
-        // A replicated volume that is restored waits for the snapshot that it begins as.
+        // A replicated volume being restored waits for its source snapshot.
         let is_filled = BackingVolume::of(object).is_some_and(|it| !it.needs_source());
         !object.terminating() && !is_filled && taken.is_none_or(|volume| volume == name)
     })

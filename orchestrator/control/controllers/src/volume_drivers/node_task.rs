@@ -1,25 +1,26 @@
-//! What an Allotment asks of its node, and what the node answers: pure. The node and the simulator run it; no leader does.
+//! Node-side Allotment state machine: the next task and the resulting status. Pure; run by nodes and the simulator, not by the leader.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
 
-/// The one thing to do next.
+/// The next operation on an Allotment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// It has never been made, as far as the node has said.
+    /// Create the volume: the node has never reported it created.
     Make,
-    /// It is smaller than ordered.
+    /// Expand the volume to the requested size.
     Grow,
-    /// It is ordered to go.
+    /// Erase the volume, as requested.
     Erase,
-    /// It was made and is not there. Another is never made in its place: it would be empty.
+    /// Report the volume lost. It is never recreated, because it would be empty.
     Miss,
-    /// It was missed, and its disk is back.
+    /// Report that a lost volume's disk is back.
     Find,
 }
 
-const LOST: &str = "its file is on no disk of the machine: that was reset, or a disk is missing";
+const LOST: &str =
+    "the volume's file is on no disk of the machine: the machine was reset, or a disk is missing";
 
-/// `there`: whether the node has it now.
+/// Returns the next task. `there` is whether the volume currently exists on the node.
 #[must_use]
 pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     let Allotment { spec, status, .. } = allotment;
@@ -33,7 +34,7 @@ pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     }
 }
 
-/// The status after a task that has given this size, or has failed so.
+/// The status after a task that returned this size or error.
 #[must_use]
 pub fn answer(before: &AllotmentStatus, task: Task, done: Result<u64, String>) -> AllotmentStatus {
     let (phase, bytes, message) = match (task, done) {
@@ -44,7 +45,7 @@ pub fn answer(before: &AllotmentStatus, task: Task, done: Result<u64, String>) -
         (Task::Make, Err(why)) => (Some(AllotmentPhase::Refused), 0, why),
         (Task::Grow | Task::Erase, Err(why)) => (before.phase, before.bytes, why),
     };
-    // How much room is left differs at each attempt, and is not worth a write.
+    // Ignore digits: free space differs at each attempt and does not justify a write.
     let words = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
     let is_news = words(&message) != words(&before.message);
     AllotmentStatus {
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_never_made_again_and_goes_by_an_order_alone() {
+    fn volume_is_never_recreated_and_is_erased_only_on_request() {
         let mut allotment = Allotment::default();
         assert_eq!(after(&mut allotment, false, Err("no room")), Some(Task::Make));
         assert_eq!(after(&mut allotment, false, Ok(16)), Some(Task::Make));

@@ -1,10 +1,10 @@
-//! From a claim to its volume: the bytes are ordered of a node, and the volume is made when they are there.
+//! Dynamic volume provisioner (the counterpart of the CSI external-provisioner): requests storage from a node, then creates the PV.
 //!
-//! Allotment and volume are both called `pvc-<uid of the claim>`. A node that has no room gives the claim back to the scheduler. A copy
-//! lies where its source does, so it waits for no pod: the pod follows it. A claim that no node could serve has none selected: it would
-//! count against that node's room for ever.
+//! The Allotment and the PV are both named `pvc-<PVC UID>`. If the node lacks space, the PVC returns to the scheduler. A clone is placed
+//! with its source, so it does not wait for a pod: the pod follows it. A PVC that no node can serve has its selected node cleared, or it
+//! would count against that node's capacity forever.
 //!
-//! Of a replicated volume, all this holds for the first copy. It is handed out when all its copies are in sync.
+//! For a replicated volume this applies to the first replica. The PV is created once all replicas are in sync.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
@@ -34,7 +34,6 @@ use crate::volume_snapshot;
 const COMPONENT: &str = "disk-provisioner";
 const FAILED: &str = "ProvisioningFailed";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Provisioner;
 
@@ -87,7 +86,7 @@ impl Controller for Provisioner {
         planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
     }
 
-    /// Machines are chosen for the copies of one volume after the other: at once, all would choose the same.
+    /// Serializes replica placement: concurrent plans would all choose the same machines.
     fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let class = world.get::<Claim>(key).and_then(|claim| claim.class(world));
         match class.and_then(driver_of) {
@@ -97,7 +96,7 @@ impl Controller for Provisioner {
     }
 }
 
-/// Why the built-in driver of a class makes no volume for a claim, on whichever node. `None` also for other drivers.
+/// The reason why the class's built-in driver cannot provision a PVC on any node. Always `None` for other drivers.
 pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
     let driver = driver_of(class)?;
     let is_local = is_on_disks(driver);
@@ -115,7 +114,7 @@ pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
     }
     let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
     let lacking = [
-        (is_local && is_shared, "spec.accessModes for several nodes; NFS has them"),
+        (is_local && is_shared, "spec.accessModes for several nodes; use NFS instead"),
         (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
         (!is_local && claim.source.is_some(), "spec.dataSource"),
         (claim.selector.is_some(), "spec.selector"),
@@ -129,14 +128,14 @@ fn driver_of(class: &Class) -> Option<&str> {
     class.provisioner.as_deref().filter(|name| is_built_in(name))
 }
 
-/// A claim that waits for a built-in driver.
+/// A PVC awaiting provisioning by a built-in driver.
 struct ProvisionRequest<'a> {
     world: &'a Cache,
     object: &'a Object,
     claim: &'a Claim,
     class: &'a Class,
     driver: &'a str,
-    /// Of its Allotment and its volume.
+    /// The name of the Allotment and the PV.
     name: String,
 }
 
@@ -148,7 +147,7 @@ impl<'a> ProvisionRequest<'a> {
         let asked = &claim.provisioning;
         let is_asked =
             asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
-        // No node is ever selected for it, so it is told why without one.
+        // No node is ever selected for an unsupported PVC, so report the error without waiting for one.
         let is_hopeless = class.waits && refusal(claim, class).is_some();
         let is_served = claim.volume.is_some()
             || claim.reserved(world).is_some()
@@ -157,7 +156,7 @@ impl<'a> ProvisionRequest<'a> {
             .then_some(Self { world, object, claim, class, driver, name })
     }
 
-    /// The step that orders it or what it needs first; or why nothing can be made.
+    /// Returns the step that requests the storage or its prerequisite, or the reason why provisioning is impossible.
     fn order(&self) -> Result<Option<Step>, String> {
         let (claim, key) = (self.claim, &self.object.key);
         let mut spec = AllotmentSpec {
@@ -168,8 +167,9 @@ impl<'a> ProvisionRequest<'a> {
             ..AllotmentSpec::default()
         };
         if self.driver == NFS_DRIVER {
-            let needed =
-                |name| self.parameter(name).ok_or(format!("the class lacks parameters.{name}"));
+            let needed = |name| {
+                self.parameter(name).ok_or(format!("the StorageClass lacks parameters.{name}"))
+            };
             let options = self.class.terms.mount_options.join(",");
             spec.nfs = Some(AllotmentServer {
                 server: needed("server")?,
@@ -198,7 +198,7 @@ impl<'a> ProvisionRequest<'a> {
         Ok(Some(order::<Allotment>(&self.name, &spec)))
     }
 
-    /// The step that orders the same as a replicated volume, with its first copy on this node.
+    /// The step that requests an equivalent ReplicatedVolume, with its first replica on `first`.
     fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
         let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
         let Policy { copies: replicas, min_in_sync, .. } = Policy::of(self.class)?;
@@ -227,7 +227,7 @@ impl<'a> ProvisionRequest<'a> {
         Ok(step)
     }
 
-    /// The step that takes the selected node from the claim.
+    /// The step that clears the PVC's selected node.
     fn give_back(&self) -> Step {
         self.object.patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}))
     }
@@ -236,7 +236,7 @@ impl<'a> ProvisionRequest<'a> {
         self.class.terms.parameters.get(name).filter(|value| !value.is_empty()).cloned()
     }
 
-    /// For a class that waits for no pod.
+    /// Chooses the node with the most free space, for a class with Immediate binding.
     fn roomiest(&self, spec: &AllotmentSpec) -> Result<String, String> {
         let open = |node: &Node| {
             let cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
@@ -249,10 +249,10 @@ impl<'a> ProvisionRequest<'a> {
         });
         let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
         best.map(|(_, node)| node.clone())
-            .ok_or(format!("no machine has room for {}", self.claim.shape.size))
+            .ok_or(format!("no machine has {} of free space", self.claim.shape.size))
     }
 
-    /// What follows from the node's answer, or why the claim waits.
+    /// Acts on the Allotment's status. The error explains why the PVC is still pending.
     fn follow(&self, object: &Object, allotment: &Allotment) -> Result<Plan, String> {
         let Allotment { spec, status, .. } = allotment;
         let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
@@ -267,7 +267,7 @@ impl<'a> ProvisionRequest<'a> {
         match status.phase {
             None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
             Some(AllotmentPhase::Ready) => Ok(self.hand_out(BackingVolume::Single(allotment))),
-            // Nobody has written to it yet.
+            // Safe to recreate: the volume has never been written to.
             Some(AllotmentPhase::Lost) => Ok(anew),
             Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
                 Ok(self.elsewhere(anew, why))
@@ -281,7 +281,7 @@ impl<'a> ProvisionRequest<'a> {
         }
     }
 
-    /// The same for a replicated volume. Once one copy is in sync, `replicated::ReplicaController` sees to the others.
+    /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the others.
     fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
         let (ReplicatedVolume { spec, status, .. }, holding) =
             (volume, BackingVolume::Replicated(volume));
@@ -292,7 +292,7 @@ impl<'a> ProvisionRequest<'a> {
         let phase = first.and_then(|it| status.copy(it.id).phase);
         let is_moved = |it: &CopyOrder| selected.is_some_and(|node| *node != it.node_name);
         let is_lost = phase == Some(AllotmentPhase::Lost);
-        // Nobody has written to it yet.
+        // Safe to recreate: the volume has never been written to.
         if volume.in_sync().all(|it| is_left(&it.node_name))
             && first.is_none_or(|it| is_left(&it.node_name) || is_moved(it) || is_lost)
         {
@@ -309,7 +309,7 @@ impl<'a> ProvisionRequest<'a> {
         }
     }
 
-    /// `anew`, and the scheduler chooses another node.
+    /// Extends the plan so that the scheduler chooses another node.
     fn elsewhere(&self, mut anew: Plan, why: String) -> Plan {
         let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, why);
         anew.push_told(self.give_back(), notice);
@@ -347,7 +347,7 @@ impl<'a> ProvisionRequest<'a> {
         if !terms.mount_options.is_empty() && !is_block {
             own["mountOptions"] = json!(terms.mount_options);
         }
-        // Where the copies are changes, so the scheduler asks the ReplicatedVolume.
+        // No node affinity for a replicated volume: replicas move, so the scheduler reads the ReplicatedVolume.
         let BackingVolume::Single(Allotment { spec, .. }) = holding else { return volume };
         if let Some(AllotmentServer { server, share, .. }) = &spec.nfs {
             own["csi"]["volumeAttributes"] =

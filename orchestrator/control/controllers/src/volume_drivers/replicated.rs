@@ -1,21 +1,19 @@
-//! The leader's part of `replicated.podium.dev` that `local` has no use for: where copies are, and that pods follow them.
+//! Controllers specific to `replicated.podium.dev`: replica placement and pod failover.
 //!
-//! | controller | its keys | job |
-//! |---|---|---|
-//! | [`ReplicaController`] | volumes | gives each as many good copies as it should have, and one where its pod has to run |
-//! | [`ReplicaRebalancer`] | one | moves a copy to a zone that has none, or to a machine that has few |
-//! | [`SnapshotRequests`] | volumes | has one copy at a time copied into the Allotments that wait for it |
-//! | [`FailoverController`] | nodes | takes the pods off a lost node whose volumes can be opened elsewhere |
+//! - [`ReplicaController`], keyed by volume: maintains the number of healthy replicas, and one where the pod must run.
+//! - [`ReplicaRebalancer`], with a single key: moves a replica to a zone that has none, or to a less loaded machine.
+//! - [`SnapshotRequests`], keyed by volume: populates pending snapshot Allotments, one at a time.
+//! - [`FailoverController`], keyed by node: removes pods from a lost node if their volumes can be opened elsewhere.
 //!
-//! Nothing here keeps data safe. Who writes, and which copies are in sync, the nodes settle in the volume's status, and the API lets
-//! nobody give up the last copy in sync. A mistake here costs time or room.
+//! Data safety does not depend on these controllers. The nodes agree on the primary and the in-sync set in the volume's status, and the API
+//! server rejects removal of the last in-sync replica. A bug here costs only time or space.
 //!
 //! # Invariants
 //!
-//! - **Added before taken away.** A copy that has ever been in sync and has its file goes when as many others as the volume should have
-//!   are in sync on machines that are there.
-//! - **The copy of a pod's node stays.**
-//! - **A machine fills two copies at a time**, and is read for two.
+//! - **Add before remove.** A replica that was ever in sync and still has its file is removed only when the desired number of others are in
+//!   sync on available machines.
+//! - **The replica on a pod's node is kept.**
+//! - **A machine rebuilds at most two replicas at a time**, and is the source for at most two.
 
 mod condition;
 mod failover;
@@ -50,36 +48,36 @@ pub(super) use replicas::family;
 pub use snapshots::SnapshotRequests;
 pub(super) use snapshots::order_of_snapshot;
 
-/// The parameters that a class may have.
+/// The supported StorageClass parameters.
 pub(super) const PARAMETERS: [&str; 4] =
     ["copies", "disk", "minInSyncCopies", "rebuildAfterSeconds"];
 
-/// What a class says of its volumes.
+/// The replication settings of a StorageClass.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Policy {
     pub(super) copies: u32,
     /// The number of replicas that a write must reach.
     pub(super) min_in_sync: u32,
-    /// For so long a machine may be away or drained before its copies are made elsewhere.
+    /// The time a machine may be down or drained before its replicas are rebuilt elsewhere.
     rebuild_after: Duration,
 }
 
 impl Default for Policy {
-    /// A server reboots within five minutes, and then only what has changed is copied.
+    /// Five minutes covers a server reboot, after which only changed data is resynced.
     fn default() -> Self {
         Self { copies: 2, min_in_sync: 1, rebuild_after: Duration::from_secs(300) }
     }
 }
 
 impl Policy {
-    /// The error is for the user.
+    /// Parses the StorageClass parameters. The error is user-facing.
     pub(super) fn of(class: &Class) -> Result<Self, String> {
         let (said, usual) = (|name: &str| class.terms.parameters.get(name), Self::default());
         let copies = match said("copies").map(String::as_str) {
             None => usual.copies,
             Some("2") => 2,
             Some("3") => 3,
-            Some(other) => return Err(format!("parameters.copies is 2 or 3, not {other:?}")),
+            Some(other) => return Err(format!("parameters.copies must be 2 or 3, not {other:?}")),
         };
         let min_in_sync = match said("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
             None => usual.min_in_sync,
@@ -94,7 +92,9 @@ impl Policy {
             None => usual.rebuild_after,
             Some((_, Ok(seconds))) => Duration::from_secs(seconds.into()),
             Some((other, Err(_))) => {
-                return Err(format!("parameters.rebuildAfterSeconds is a number, not {other:?}"));
+                return Err(format!(
+                    "parameters.rebuildAfterSeconds must be a number, not {other:?}"
+                ));
             }
         };
         Ok(Self { copies, min_in_sync, rebuild_after })
@@ -105,20 +105,20 @@ pub(crate) fn is_replicated(volume: &Volume) -> bool {
     volume.csi.as_ref().is_some_and(|(driver, _)| driver == REPLICATED_DRIVER)
 }
 
-/// What stands behind a PersistentVolume of this driver.
+/// The ReplicatedVolume that backs a PersistentVolume.
 pub(crate) fn record_of<'a>(world: &'a Cache, volume: &Volume) -> Option<&'a ReplicatedVolume> {
     let (_, handle) = volume.csi.as_ref().filter(|_| is_replicated(volume))?;
     world.named::<ReplicatedVolume>("", handle).map(|it| &**it)
 }
 
-/// Whether a change may let a pod be on another node.
+/// Whether the in-sync set changed, which may let a pod run on another node.
 pub(crate) fn sync_changed(change: &Change) -> bool {
     let ids = |volume: &ReplicatedVolume| volume.in_sync().map(|it| it.id).collect::<Vec<_>>();
     change.before::<ReplicatedVolume>().map(|it| ids(it))
         != change.after::<ReplicatedVolume>().map(|it| ids(it))
 }
 
-/// The volumes that would take no writes without a node, and will once another copy has caught up.
+/// The PVCs that could not accept writes without this node until another replica has caught up.
 pub(crate) fn waiting_for<'a>(world: &'a Cache, node: &'a str) -> impl Iterator<Item = &'a str> {
     let is_alone = move |volume: &&ReplicatedVolume| {
         let others = || volume.spec.members().filter(|it| it.node_name != node);
@@ -144,7 +144,7 @@ fn key_of(volume: &ReplicatedVolume) -> ObjectKey {
     ObjectKey::new(ReplicatedVolume::RESOURCE, "", name_of(volume))
 }
 
-/// The volumes of which a node has a copy, or has yet to erase one.
+/// The volumes with a replica on a node, including replicas pending erasure.
 pub(super) fn kept_by<'a>(
     world: &'a Cache,
     node: &str,
@@ -152,17 +152,17 @@ pub(super) fn kept_by<'a>(
     world.linked::<ReplicatedVolume>(&IndexKey::Keeps(node.to_owned()))
 }
 
-/// Whether a node is Ready, and not on probation after a death.
+/// Whether a node is Ready and not still tainted after a failure.
 fn is_there(world: &Cache, node: &str) -> bool {
     world.node(node).is_some_and(|node| filter::ready(node) && !taint::is_dead(node))
 }
 
-/// The copies from which a volume can be opened now.
+/// The in-sync replicas on available nodes, from which the volume can be opened.
 fn living<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> impl Iterator<Item = &'a CopyOrder> {
     volume.in_sync().filter(|copy| is_there(world, &copy.node_name))
 }
 
-/// Whether a Node has changed in something that copies are placed by.
+/// Whether a Node change affects replica placement.
 pub(super) fn place_changed(change: &Change) -> bool {
     fn place(node: &Node) -> impl PartialEq {
         let label = |key| node.metadata.labels.as_ref().and_then(|all| all.get(key));
@@ -172,7 +172,7 @@ pub(super) fn place_changed(change: &Change) -> bool {
     change.before::<Node>().map(|it| place(it)) != change.after::<Node>().map(|it| place(it))
 }
 
-/// The claim that has a volume, or that it is being made for.
+/// The PVC that a volume is bound to or being provisioned for.
 fn claim_of<'a>(world: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Claim> {
     let held = super::volumes_of(world, name_of(volume)).find_map(|it| it.claim(world));
     held.or_else(|| {
@@ -182,7 +182,7 @@ fn claim_of<'a>(world: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Cl
     })
 }
 
-/// The volume that a claim has, or that is being made for it.
+/// The volume that is bound to or being provisioned for a PVC.
 fn volume_of<'a>(world: &'a Cache, claim: &Claim) -> Option<&'a ReplicatedVolume> {
     match claim.bound(world) {
         Some(volume) => record_of(world, volume),
@@ -190,7 +190,7 @@ fn volume_of<'a>(world: &'a Cache, claim: &Claim) -> Option<&'a ReplicatedVolume
     }
 }
 
-/// The same for all claims of a pod.
+/// The replicated volumes of all of a pod's PVCs.
 fn volumes_of_pod<'a>(
     world: &'a Cache,
     pod: &'a Pod,
@@ -198,7 +198,7 @@ fn volumes_of_pod<'a>(
     claims_of(world, pod).filter_map(|claim| volume_of(world, claim))
 }
 
-/// The pods that have a claim or wait for it, and are to stay.
+/// The active pods that use or wait for a PVC.
 fn pods_of<'a>(world: &'a Cache, claim: Option<&Claim>) -> Vec<&'a Pod> {
     let naming = claim.map(|it| world.linked::<Pod>(&IndexKey::Uses((*it.head.key).clone())));
     naming.into_iter().flatten().filter(|pod| pod.active()).collect()

@@ -1,6 +1,6 @@
-//! A claim that has its volume: that grows when the claim asks for more, and the claim's conditions say how its bytes stand.
+//! Volume expansion (the counterpart of the CSI external-resizer) and health conditions for bound PVCs.
 //!
-//! The node grows file and file system in one go, in use or not, so no pod has to come or to wait for it.
+//! The node expands the file and its file system in one step, mounted or not, so expansion neither needs nor delays a pod.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
 use podium_types::{Now, ObjectKey, Severity};
@@ -19,10 +19,9 @@ const RESIZING: &str = "Resizing";
 const CANNOT_GROW: &str = "ControllerResizeError";
 const LOST: &str = "VolumeLost";
 
-/// The type of a condition that holds, and its message.
+/// The type and message of a true condition.
 type Condition = (&'static str, String);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resizer;
 
@@ -63,7 +62,7 @@ impl Controller for Resizer {
                 let kind = if is_replicated { "ReplicatedVolume" } else { "Allotment" };
                 Some((LOST, format!("there is no {kind} {handle}")))
             }
-            // An export that was there before.
+            // A pre-existing NFS export.
             None => return plan,
         };
         note(&mut plan, (object, claim), volume, condition, now);
@@ -76,7 +75,7 @@ fn lost(world: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Con
     if spec.nfs.is_none() && world.node(node).is_none() {
         return Some((
             LOST,
-            format!("its bytes are on the machine {node}, which has left the cluster"),
+            format!("the volume's data is on machine {node}, which has left the cluster"),
         ));
     }
     (status.phase == Some(AllotmentPhase::Lost))
@@ -92,7 +91,7 @@ fn grow(
     let (asked, wanted) = (claim.shape.size, bytes(claim.shape.size));
     let (ordered, has) = holding.bytes();
     let is_to_be_ordered = match holding {
-        // Also downwards, when a wish that could not be granted is taken back.
+        // The request may also decrease, when a failed expansion is withdrawn.
         BackingVolume::Single(_) => ordered != wanted && ordered.max(wanted) > has,
         BackingVolume::Replicated(_) if wanted <= ordered.max(has) => false,
         BackingVolume::Replicated(record) => {
@@ -106,7 +105,7 @@ fn grow(
         plan.push(object.patch(None, json!({"spec": {"bytes": wanted}})));
     }
     if has < wanted {
-        let resizing = || (RESIZING, format!("to {asked}"));
+        let resizing = || (RESIZING, format!("expanding the volume to {asked}"));
         return Some(holding.complaint().map_or_else(resizing, |why| (CANNOT_GROW, why)));
     }
     if volume.shape.size < asked {
@@ -116,7 +115,7 @@ fn grow(
     None
 }
 
-/// Brings capacity and our conditions in the claim's status up to date.
+/// Updates the capacity and this controller's conditions in the PVC's status.
 fn note(
     plan: &mut Plan,
     (object, claim): (&Object, &Claim),
@@ -146,7 +145,7 @@ fn note(
         Some((name @ (LOST | CLOSED | DEGRADED), why)) => (Severity::Warning, name, why),
         Some((CANNOT_GROW, why)) => (Severity::Warning, "VolumeResizeFailed", why),
         None if has_grown => {
-            (Severity::Normal, "VolumeResizeSuccessful", format!("it has {size} now"))
+            (Severity::Normal, "VolumeResizeSuccessful", format!("Expanded the volume to {size}"))
         }
         Some(_) | None => {
             plan.push(step);

@@ -1,6 +1,8 @@
-//! Snapshots of `local.podium.dev` and `replicated.podium.dev`: each VolumeSnapshotContent of theirs has an Allotment, which is a copy of its volume's.
+//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). Each
+//! VolumeSnapshotContent is backed by an Allotment copied from its volume.
 //!
-//! The content learns its handle when the copy is whole. One that was lost is never made again: it would be of another moment.
+//! The content gets its handle once the copy is complete. A lost snapshot is never retaken, because it would capture a different point in
+//! time.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::{Now, ObjectKey, Propagation, Step};
@@ -13,7 +15,6 @@ use crate::garbage_collector::remove_finalizer;
 use crate::plan::Plan;
 use crate::volume_snapshot::{CONTENT_PROTECTION, Content};
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Snapshotter;
 
@@ -46,12 +47,12 @@ impl Controller for Snapshotter {
     }
 }
 
-/// The name that its Allotment has, or will have.
+/// The current or future name of a content's Allotment.
 pub(super) fn allotment_of(content: &Content<'_>) -> String {
     content.handle().map_or_else(|| format!("snapshot-{}", content.object.uid()), str::to_owned)
 }
 
-/// Whether it keeps the bytes of this Allotment.
+/// Whether a content retains this Allotment's data.
 pub(super) fn holds(content: &Content<'_>, name: &str) -> bool {
     is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
 }
@@ -88,7 +89,7 @@ fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
     }
 }
 
-/// What to order for a snapshot of the volume with this handle, for the content with this uid.
+/// Builds the Allotment spec for a snapshot of volume `handle`, requested by the content with this UID.
 fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
     match BackingVolume::named(world, handle).filter(|(object, _)| !object.terminating()) {
         Some((_, BackingVolume::Single(it))) if it.status.was_made() && it.spec.nfs.is_none() => {
@@ -113,13 +114,13 @@ fn end(world: &Cache, content: &Content<'_>) -> Option<Step> {
     if !content.is_released() || !content.object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return None;
     }
-    // Whoever writes a content may name the bytes of a volume in it.
+    // A content's author could name a volume's Allotment, so accept only snapshots.
     let copy = allotment(world, &allotment_of(content)).filter(|(_, it)| it.spec.snapshot);
     match copy {
         Some((object, _)) if content.is_due() => {
             (!object.terminating()).then(|| object.delete(Propagation::Background))
         }
-        // It is about to learn that it is kept, or to go as one that was never whole.
+        // The Allotment is about to be marked as retained, or deleted as incomplete.
         Some((_, it)) if !it.spec.made_for.is_empty() => None,
         Some(_) | None => Some(remove_finalizer(content.object, CONTENT_PROTECTION)),
     }

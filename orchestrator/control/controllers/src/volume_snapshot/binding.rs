@@ -1,6 +1,6 @@
-//! The way of a VolumeSnapshot: to its class, to its content, and away with that.
+//! VolumeSnapshot lifecycle: class selection, binding to a VolumeSnapshotContent, and deletion.
 //!
-//! Each plan is one write, over the revision that it was decided on. Why a snapshot waits stands in its `status.error`.
+//! Each plan is one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
 
 use jiff::Timestamp;
 use podium_types::object::{self, at};
@@ -20,13 +20,13 @@ use crate::storage::{Claim, Volume, claim_key};
 
 const COMPONENT: &str = "snapshot-controller";
 const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
-/// They keep a snapshot while a volume is made from it, and until its content has gone.
+/// Finalizers that keep a snapshot while a volume is restored from it, and until its content is deleted.
 const FINALIZERS: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection",
     "snapshot.storage.kubernetes.io/volumesnapshot-bound-protection",
 ];
 
-/// See the module. Its keys are snapshots.
+/// The snapshot controller, keyed by VolumeSnapshot.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SnapshotController;
 
@@ -100,19 +100,19 @@ fn bind(world: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
     }
 }
 
-/// Whether an administrator has made it for a snapshot of this name, and none has had it.
+/// Whether a content was pre-provisioned for a snapshot of this name and has never been bound.
 fn is_meant_for(content: Content<'_>, snapshot: Snapshot<'_>) -> bool {
     let is_free = content.snapshot_uid().is_none() && !content.object.terminating();
     is_free && content.volume_handle().is_none() && content.snapshot_key() == *snapshot.object.key
 }
 
-/// Has the driver of a claim's volume asked for a snapshot.
+/// Requests a snapshot from the driver of a PVC's volume.
 fn take(world: &Cache, snapshot: Snapshot<'_>, name: &str) -> Result<Option<Step>, String> {
     let about = |what: &str| format!("the claim {name} {what}");
     let key = claim_key(&snapshot.object.key.namespace, name);
-    let (object, claim) = world.whole::<Claim>(&key).ok_or_else(|| about("is not there"))?;
+    let (object, claim) = world.whole::<Claim>(&key).ok_or_else(|| about("does not exist"))?;
     let volume = claim.bound(world).ok_or_else(|| about("has no volume yet"))?;
-    let (driver, _) = volume.csi.as_ref().ok_or_else(|| about("has a volume of no CSI driver"))?;
+    let (driver, _) = volume.csi.as_ref().ok_or_else(|| about("is not backed by a CSI volume"))?;
     let Some(class) = text(snapshot.json, &["spec", "volumeSnapshotClassName"]) else {
         let named = json!({"spec": {"volumeSnapshotClassName": default_class(world, driver)?}});
         return Ok(Some(snapshot.object.patch(None, named)));
@@ -140,7 +140,7 @@ fn default_class<'a>(world: &'a Cache, driver: &str) -> Result<&'a str, String> 
     match classes.filter(is_default).collect::<Vec<_>>().as_slice() {
         [one] => Ok(object::name(one)),
         all => Err(format!(
-            "it names no class, and the driver {driver} has {} default ones",
+            "volumeSnapshotClassName is not set, and driver {driver} has {} default classes instead of one",
             all.len()
         )),
     }
@@ -161,7 +161,8 @@ fn content_for(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value 
             },
         },
     });
-    // The driver needs its Secret again when the class may be gone. A user chooses a snapshot's name, so that names no namespace.
+    // Record the Secret, which the driver needs after the class may be gone. Users choose snapshot names, so these must not select the
+    // namespace.
     for (part, snapshot_name) in [("name", key.name.as_str()), ("namespace", "")] {
         let parameter = format!("csi.storage.k8s.io/snapshotter-secret-{part}");
         let Some(template) = text(class, &["parameters", &parameter]) else { continue };
@@ -190,7 +191,7 @@ fn copy_status(snapshot: Snapshot<'_>, content: Content<'_>) -> Option<Step> {
         &snapshot.json["status"],
         ["boundVolumeSnapshotContentName", "readyToUse", "creationTime", "restoreSize"],
     );
-    // A merge leaves the parts of an earlier error that a later one lacks.
+    // A merge patch keeps fields of an earlier error that the new one lacks.
     let holds = fields.iter().all(|field| has[field] == status[field]) && {
         let message = &status["error"]["message"];
         has["error"].is_null() == status["error"].is_null()

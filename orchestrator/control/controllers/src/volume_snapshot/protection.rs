@@ -1,4 +1,5 @@
-//! What snapshots keep from being deleted: a claim until they are taken, a content until its driver has seen to its bytes.
+//! Snapshot protection finalizers: keep a source PVC until its snapshots are taken, and a VolumeSnapshotContent until the driver has
+//! handled its data.
 
 use podium_types::{Now, ObjectKey, Step};
 
@@ -10,7 +11,7 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::storage::{Claim, claim_key};
 
-/// See the module. Its keys are claims and contents.
+/// The snapshot protection controller, keyed by PVC and VolumeSnapshotContent.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SnapshotProtection;
 
@@ -43,7 +44,7 @@ fn of_content(world: &Cache, content: Content<'_>) -> Option<Step> {
     if !object.terminating() && !object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return Some(object.add_finalizer(CONTENT_PROTECTION));
     }
-    // It is not deleted for that: objects that come back from a backup have other uids.
+    // Release but do not delete an orphaned content: objects restored from a backup have new UIDs.
     let is_alone = world.by_uid(content.snapshot_uid()?).is_none();
     (is_alone && !content.is_released()).then(|| content.release())
 }

@@ -1,4 +1,4 @@
-//! The machines of the cluster, as far as it matters who of them votes.
+//! Voter candidates: the Machine and Node properties relevant to Raft membership.
 
 use std::sync::Arc;
 
@@ -13,31 +13,31 @@ use crate::cache::{Cache, NodeInfo};
 use crate::node_health::Liveness;
 use crate::node_lifecycle::condition;
 
-/// Conditions of a Node with which it gets no vote: the store needs memory and a disk.
+/// Node conditions that prevent promotion, because the store needs memory and disk.
 const PRESSURES: [&str; 2] = ["MemoryPressure", "DiskPressure"];
 
-/// A machine that may be asked to vote, or does.
+/// A current or potential voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VoterCandidate {
-    /// The name of its Machine and its Node.
+    /// The name of the Machine and its Node.
     pub name: String,
-    /// Its public identity key, as its Machine has it.
+    /// The Machine's public identity key.
     pub key: String,
-    /// What an administrator, or the token that it joined with, says of its vote; behind NAT it is denied one.
+    /// The eligibility set by an administrator or the join token. Always denied behind NAT.
     pub voting: Option<VoterEligibility>,
-    /// Where it stands; empty if nothing is said.
+    /// The machine's zone; empty if unset.
     pub zone: String,
-    /// Whether it lives, is ready, has room, and nobody works on it.
+    /// Whether the node is alive, Ready, uncordoned, and without memory or disk pressure.
     pub fit: bool,
-    /// Whether somebody works on it.
+    /// Whether the node is cordoned for maintenance.
     pub cordoned: bool,
-    /// Whether it has said that its disk is dying.
+    /// Whether the node reports a failing disk.
     pub failing: bool,
-    /// What it has: the store is kept in it.
+    /// Allocatable memory, which matters because the store is held in memory.
     pub memory_bytes: i64,
 }
 
-/// All machines that have said who they are, by name.
+/// All machines that have an identity key, sorted by name.
 #[must_use]
 pub fn contenders(world: &Cache) -> Vec<VoterCandidate> {
     let machines = world.all::<Machine>().filter_map(|(key, machine)| {
@@ -53,7 +53,7 @@ pub fn contenders(world: &Cache) -> Vec<VoterCandidate> {
             key: identity,
             voting: match machine.spec.voting {
                 Some(VoterEligibility::Expelled) => Some(VoterEligibility::Expelled),
-                // The members of the store have to reach each other both ways.
+                // Raft members must be able to connect to each other in both directions.
                 _ if node.is_some_and(is_behind_nat) => Some(VoterEligibility::Denied),
                 voting => voting,
             },
@@ -67,7 +67,7 @@ pub fn contenders(world: &Cache) -> Vec<VoterCandidate> {
     machines.collect()
 }
 
-/// The steps that take the word of silent machines that they vote, where others have their seats now.
+/// The steps that clear `status.voter` on dead Machines that have been replaced.
 #[must_use]
 pub fn corrections(world: &Cache, members: &Members) -> Vec<Step> {
     let votes = |key: &str| members.all.values().any(|it| it.votes && it.key == key);
@@ -85,7 +85,7 @@ pub fn corrections(world: &Cache, members: &Members) -> Vec<Step> {
     wrong.map(correct).collect()
 }
 
-/// Taints are for pods: what is kept free for the store has some.
+/// Whether a node is healthy enough to vote. Taints are ignored, since dedicated control-plane nodes have them.
 fn is_fit(node: &Node) -> bool {
     let presses = |kind: &&str| condition::is(node, kind, "True");
     condition::is(node, "Ready", "True") && !is_cordoned(node) && !PRESSURES.iter().any(presses)

@@ -1,4 +1,4 @@
-//! The choice of those who should vote, and the next step towards it.
+//! Voter selection: computes the desired Raft voters and the next membership change towards them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use podium_types::VoterEligibility;
 use super::{Change, Member, VoterCandidate, VoterTimeouts};
 use crate::planted_bugs::{self, Bug};
 
-/// With fewer voters, none may die.
+/// The minimum number of voters that tolerates a failure.
 const FEWEST: usize = 3;
 
 /// A machine, a member of the store, or both.
@@ -23,12 +23,12 @@ pub(super) struct Participant {
     cordoned: bool,
     failing: bool,
     memory_bytes: i64,
-    /// Its id in the store, if it gets the log.
+    /// The Raft member ID, for a voter or learner.
     pub(super) member: Option<u64>,
     pub(super) votes: bool,
     pub(super) follows: bool,
     pub(super) leads: bool,
-    /// For how long it has been as it is: a member that follows or does not, a machine that is fit or not.
+    /// The time since a member last started or stopped following, or a machine's health last changed.
     pub(super) span: Duration,
 }
 
@@ -55,7 +55,7 @@ impl Participant {
         }
     }
 
-    /// A member without a Machine: it has none yet, or it was deleted.
+    /// A member whose Machine does not exist yet or was deleted.
     pub(super) fn stranger(member: &Member) -> Self {
         Self::of(&VoterCandidate {
             name: format!("key {}", member.key),
@@ -74,22 +74,22 @@ impl Participant {
     }
 }
 
-/// What speaks for a machine, the best first.
+/// A machine's rank in voter selection, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Preference {
-    /// An administrator wants it to vote.
+    /// Preferred by an administrator.
     Preferred,
-    /// It votes.
+    /// A current voter.
     Seated,
-    /// It could.
+    /// An eligible non-voter.
     Able,
-    /// It could, but others shall before it.
+    /// Eligible only as a last resort.
     Reserve,
-    /// It votes and shall not.
+    /// A current voter that has been demoted.
     Unwanted,
 }
 
-/// Everybody, at one moment.
+/// A snapshot of all members and machines.
 pub(super) struct Selection<'a> {
     pub(super) people: &'a [Participant],
     pub(super) most: usize,
@@ -99,10 +99,10 @@ pub(super) struct Selection<'a> {
 type Voters<'a> = Vec<&'a Participant>;
 
 impl<'a> Selection<'a> {
-    /// The next step towards the voters that there should be.
+    /// The next change towards the desired voters.
     pub(super) fn next(&self) -> Option<Change> {
         let now: Voters = self.people.iter().filter(|it| it.is_voter()).collect();
-        // Without a majority nothing can be changed; a new leader has not heard of it yet.
+        // No change is possible without a quorum, which a new leader may not have heard from yet.
         if margin(&now) < 0 {
             return None;
         }
@@ -117,7 +117,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// What speaks for a machine; nothing if it may not vote, or cannot.
+    /// A machine's rank; `None` if it is ineligible or unavailable.
     fn claim(&self, person: &Participant) -> Option<Preference> {
         let usual = if person.is_voter() {
             if self.has_left(person) {
@@ -140,7 +140,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Whether a voter has been away for too long.
+    /// Whether a voter has been down for too long.
     fn has_left(&self, voter: &Participant) -> bool {
         let patience = match voter.cordoned {
             _ if planted_bugs::active(Bug::ReplaceWhoReboots) => Duration::from_secs(5),
@@ -150,7 +150,7 @@ impl<'a> Selection<'a> {
         !voter.follows && voter.span >= patience
     }
 
-    /// Whether a machine that does not vote could. One that gets the log already is given time to take it.
+    /// Whether a non-voter could be promoted. A learner gets time to catch up.
     fn is_able(&self, person: &Participant) -> bool {
         match person.member {
             None => person.fit,
@@ -160,7 +160,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Those who should vote.
+    /// Selects the desired voters.
     fn choose(&self) -> Voters<'a> {
         let claims = self.people.iter().filter_map(|it| Some((self.claim(it)?, it)));
         let mut left: Vec<(Preference, &Participant)> = claims.collect();
@@ -170,7 +170,7 @@ impl<'a> Selection<'a> {
         while chosen.len() < size {
             let rank = |(claim, it): &(Preference, &'a Participant)| {
                 let beside = zones.get(it.zone.as_str()).copied().unwrap_or_default();
-                // Where more are preferred than there are seats, who reboots does not lose its own to another.
+                // With a surplus of preferred machines, a rebooting voter must not be displaced by another.
                 let waits = *claim == Preference::Preferred && !it.is_voter();
                 let away = it.is_voter() && !it.follows;
                 let rest = (it.member.is_none(), Reverse(it.memory_bytes), &it.name);
@@ -186,7 +186,7 @@ impl<'a> Selection<'a> {
         chosen
     }
 
-    /// How many should vote. Who is away keeps the number as it is, and does not make it larger.
+    /// The desired number of voters. Unavailable voters maintain the current number but do not increase it.
     fn size(&self, claims: &[(Preference, &Participant)]) -> usize {
         let welcome = || claims.iter().filter(|(claim, _)| *claim < Preference::Reserve);
         let here = welcome().filter(|(_, it)| !it.is_voter() || it.follows).count();
@@ -195,7 +195,7 @@ impl<'a> Selection<'a> {
         odd(here, self.most).max(kept).max(claims.len().min(FEWEST).min(self.most))
     }
 
-    /// Whether these should vote instead of those who do: more may die then, or something else is put right and one may.
+    /// Whether to switch to `then`: it tolerates more failures, or fixes another problem and tolerates at least one.
     fn is_better(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
         let leaves = |it: &&&Participant| !has(then, it);
         let (before, after) = (margin(now), margin(then));
@@ -204,7 +204,7 @@ impl<'a> Selection<'a> {
         after > before || (after >= 1 && self.is_wrong(now, then)) || (after >= 0 && expels)
     }
 
-    /// Whether something is wrong with those who vote that others would put right.
+    /// Whether the current voters violate a size or preference rule that `then` would satisfy.
     fn is_wrong(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
         let too_many = now.len() > self.most || (now.len() > 2 && now.len().is_multiple_of(2));
         let mut leave = now.iter().filter(|it| !has(then, it));
@@ -220,7 +220,7 @@ impl<'a> Selection<'a> {
         too_many || leave.any(gives_way)
     }
 
-    /// The voters with one exchanged, if they are better spread over zones then. Only when all is well.
+    /// The voters after one swap that improves zone spread. Only applies to a stable cluster.
     fn spread(&self, now: &Voters<'a>) -> Option<Voters<'a>> {
         if now.len() < FEWEST || !self.is_calm(now) {
             return None;
@@ -229,7 +229,7 @@ impl<'a> Selection<'a> {
             |it: &&Participant| !it.is_voter() && self.claim(it) == Some(Preference::Able);
         let mut able: Voters = self.people.iter().filter(is_able).collect();
         able.retain(|it| it.member.is_some() || it.span >= self.patience.steady);
-        // One of each zone is enough to try.
+        // One candidate per zone is enough.
         able.sort_by_key(|it| (&it.zone, it.member.is_none(), Reverse(it.memory_bytes), &it.name));
         able.dedup_by_key(|it| &it.zone);
         let seated = || now.iter().filter(|it| self.claim(it) == Some(Preference::Seated));
@@ -249,7 +249,7 @@ impl<'a> Selection<'a> {
         now.iter().all(|it| it.follows && (it.leads || it.span >= self.patience.steady))
     }
 
-    /// One step from those who vote to those who should.
+    /// One step from the current voters to the desired ones.
     fn towards(&self, now: &Voters<'_>, goal: &Voters<'_>) -> Option<Change> {
         if let Some(next) = goal.iter().find(|it| it.member.is_none()) {
             return Some(Change::Learn { name: next.name.clone(), key: next.key.clone() });
@@ -271,7 +271,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// A member without a vote that is there for nothing. One that could vote may still be needed while not all is well.
+    /// An unneeded learner. An eligible one is kept until the cluster is stable.
     fn dismissed(&self, now: &Voters<'_>) -> Option<u64> {
         let calm = self.is_calm(now);
         let is_idle = |it: &&Participant| {
@@ -286,7 +286,7 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Who is to lead instead of one whose disk is failing; that needs no machine for its seat.
+/// The successor of a leader whose disk is failing. A leadership transfer needs no replacement voter.
 fn relief(voters: &Voters<'_>) -> Option<u64> {
     voters.iter().find(|it| it.leads && it.failing)?;
     let is_welcome = |it: &Participant| {
@@ -295,7 +295,7 @@ fn relief(voters: &Voters<'_>) -> Option<u64> {
     voters.iter().find(|it| it.follows && is_welcome(it))?.member
 }
 
-/// The largest odd number of voters among so many machines. Two stay two: one alone would keep the only copy.
+/// The largest odd voter count for this many machines. Two stay two, since a single voter would hold the only copy.
 fn odd(machines: usize, most: usize) -> usize {
     match machines.min(most) {
         few @ 0..=2 => few,
@@ -304,15 +304,14 @@ fn odd(machines: usize, most: usize) -> usize {
     }
 }
 
-/// How many of the voters that are here may die before they are no majority. Who has yet to get the log counts as here: nobody votes
-/// before.
+/// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted only once caught up.
 fn margin(voters: &Voters<'_>) -> i64 {
     let here = voters.iter().filter(|it| it.follows || !it.votes).count();
     let majority = voters.len() / 2 + 1;
     i64::try_from(here).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
 }
 
-/// The smaller, the better they are spread over zones.
+/// The zone concentration of the voters; lower is better.
 fn crowding(voters: &Voters<'_>) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     voters.iter().for_each(|it| *zones.entry(&it.zone).or_default() += 1);
@@ -323,7 +322,7 @@ fn has(voters: &Voters<'_>, person: &Participant) -> bool {
     voters.iter().any(|it| it.key == person.key)
 }
 
-/// The names of those who are not among the others.
+/// The sorted names in `of` that are not in `without`.
 fn names(of: &Voters<'_>, without: &Voters<'_>) -> Vec<String> {
     let names: BTreeSet<&String> =
         of.iter().filter(|it| !has(without, it)).map(|it| &it.name).collect();

@@ -1,4 +1,4 @@
-//! Machines of cardboard that vote, die and come back, and the council of whoever leads them. Time is virtual, in seconds.
+//! Voter selection tests with fake machines that fail and recover. Time is virtual, in seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,16 +8,16 @@ use proptest::prelude::*;
 
 use super::{Change, Member, Members, VoterCandidate, VoterSelector, VoterTimeouts};
 
-/// How long a machine takes to get the log.
+/// The time that a learner takes to catch up.
 const CATCHES_UP: u64 = 7;
 const MINUTE: u64 = 60;
-/// How often the council looks.
+/// The reconcile interval.
 const LOOK: u64 = 2;
 
 struct TestMachine {
     contender: VoterCandidate,
     on: bool,
-    /// Its id in the store, whether it votes, and since when it gets the log.
+    /// The member ID, whether the member votes, and when it joined.
     member: Option<(u64, bool, u64)>,
 }
 
@@ -43,7 +43,7 @@ struct TestCluster {
 }
 
 impl TestCluster {
-    /// `n1`, `n2`…, of which the first `voters` vote. All may.
+    /// Creates eligible machines `n1`, `n2`…, of which the first `voters` are voters.
     fn new(machines: usize, voters: usize) -> Self {
         let mut town = Self {
             houses: BTreeMap::new(),
@@ -96,7 +96,7 @@ impl TestCluster {
         self.houses.values().filter(|house| house.member.is_some() && !house.votes()).count()
     }
 
-    /// How many voters may die now.
+    /// The number of voter failures currently tolerated.
     fn margin(&self) -> i64 {
         let voters: Vec<&TestMachine> =
             self.houses.values().filter(|house| house.votes()).collect();
@@ -179,7 +179,7 @@ impl TestCluster {
         }
     }
 
-    /// The rules that every election keeps.
+    /// Applies a voter change and asserts its invariants.
     fn elect(&mut self, voters: &BTreeSet<u64>) {
         let before = self.margin();
         let mut expels = false;
@@ -219,7 +219,7 @@ impl TestCluster {
 }
 
 #[test]
-fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_another() {
+fn failing_disk_moves_leadership_then_replaces_voter() {
     let mut town = TestCluster::new(3, 3);
     town.house("n1").contender.failing = true;
     town.run(60 * MINUTE);
@@ -228,7 +228,7 @@ fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_
     town.build("n4", "");
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n2", "n3", "n4"]);
-    // One that it has stopped is not waited for.
+    // A voter that its failing disk has stopped is replaced without waiting.
     town.build("n5", "");
     town.house("n3").contender.failing = true;
     town.house("n3").on = false;
@@ -237,7 +237,7 @@ fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_
 }
 
 #[test]
-fn nothing_changes_when_all_disks_are_dying() {
+fn membership_is_unchanged_when_all_disks_fail() {
     let mut town = TestCluster::new(4, 3);
     town.houses.values_mut().for_each(|house| house.contender.failing = true);
     town.run(60 * MINUTE);
@@ -245,7 +245,7 @@ fn nothing_changes_when_all_disks_are_dying() {
 }
 
 #[test]
-fn three_vote_and_five_from_five_machines_on() {
+fn voter_count_is_three_or_five_by_cluster_size() {
     for (machines, founders, expected) in
         [(1, 1, 1), (2, 1, 1), (2, 2, 2), (3, 1, 3), (4, 3, 3), (4, 4, 3), (5, 3, 5), (9, 3, 5)]
     {
@@ -260,7 +260,7 @@ fn three_vote_and_five_from_five_machines_on() {
 }
 
 #[test]
-fn fewer_vote_if_it_is_said_so() {
+fn voter_count_respects_configured_maximum() {
     let mut town = TestCluster::new(7, 5);
     town.most = Some(3);
     town.run(MINUTE);
@@ -268,7 +268,7 @@ fn fewer_vote_if_it_is_said_so() {
 }
 
 #[test]
-fn voter_that_stays_away_is_replaced_and_one_that_reboots_is_not() {
+fn voter_is_replaced_after_long_outage_but_not_reboot() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n2").on = false;
@@ -279,7 +279,7 @@ fn voter_that_stays_away_is_replaced_and_one_that_reboots_is_not() {
     town.house("n2").on = false;
     town.run(10 * MINUTE + 30);
     assert_eq!(town.voters(), ["n1", "n3", "n4"]);
-    // Its seat is taken, and nobody gets up for it.
+    // The returning machine does not displace its replacement.
     town.log.clear();
     town.house("n2").on = true;
     town.run(60 * MINUTE);
@@ -287,7 +287,7 @@ fn voter_that_stays_away_is_replaced_and_one_that_reboots_is_not() {
 }
 
 #[test]
-fn voter_that_somebody_works_on_has_an_hour() {
+fn cordoned_voter_is_replaced_only_after_an_hour() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n2").contender.cordoned = true;
@@ -308,7 +308,7 @@ fn dead_leader_is_replaced_too() {
 }
 
 #[test]
-fn without_anybody_for_the_seat_of_the_dead_three_stay_and_five_become_three_when_two_are_dead() {
+fn without_spares_three_voters_stay_and_five_shrink_to_three() {
     let mut town = TestCluster::new(3, 3);
     town.house("n3").on = false;
     town.run(90 * MINUTE);
@@ -323,7 +323,7 @@ fn without_anybody_for_the_seat_of_the_dead_three_stay_and_five_become_three_whe
 }
 
 #[test]
-fn who_is_away_makes_no_fifth() {
+fn unavailable_machine_does_not_count_towards_five_voters() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n3").on = false;
@@ -336,7 +336,7 @@ fn who_is_away_makes_no_fifth() {
 }
 
 #[test]
-fn seats_are_spread_over_zones_when_they_are_given_and_later() {
+fn voters_are_spread_over_zones_at_promotion_and_later() {
     let mut town = TestCluster::new(1, 1);
     for (name, zone) in [("n2", "a"), ("n3", "a"), ("n4", "b"), ("n5", "c")] {
         town.build(name, zone);
@@ -346,7 +346,7 @@ fn seats_are_spread_over_zones_when_they_are_given_and_later() {
     town.lead(Some("n1".to_owned()));
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n1", "n4", "n5"]);
-    // Somebody says only now where the machines stand.
+    // The zone labels are added only after the voters were chosen.
     let mut town = TestCluster::new(6, 3);
     town.most = Some(3);
     for (name, zone) in
@@ -364,7 +364,7 @@ fn seats_are_spread_over_zones_when_they_are_given_and_later() {
 }
 
 #[test]
-fn who_may_not_vote_is_not_asked_and_a_voter_of_whom_nothing_is_said_stays() {
+fn ineligible_machine_is_not_promoted_and_unset_voter_is_kept() {
     let mut town = TestCluster::new(6, 3);
     town.set("n1", None);
     for (name, voting) in [
@@ -380,7 +380,7 @@ fn who_may_not_vote_is_not_asked_and_a_voter_of_whom_nothing_is_said_stays() {
 }
 
 #[test]
-fn leader_that_shall_not_vote_hands_over_and_then_leaves() {
+fn demoted_leader_transfers_leadership_before_removal() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.set("n1", Some(VoterEligibility::Denied));
@@ -400,7 +400,7 @@ fn leader_that_shall_not_vote_hands_over_and_then_leaves() {
 }
 
 #[test]
-fn demoted_voter_stays_until_there_is_another_and_an_expelled_one_does_not() {
+fn demoted_voter_awaits_replacement_but_expelled_does_not() {
     let mut town = TestCluster::new(3, 3);
     town.set("n3", Some(VoterEligibility::Denied));
     town.run(30 * MINUTE);
@@ -419,7 +419,7 @@ fn demoted_voter_stays_until_there_is_another_and_an_expelled_one_does_not() {
 }
 
 #[test]
-fn preferred_machine_gets_a_seat_and_a_reserve_gives_its_own_away() {
+fn preferred_machine_is_promoted_and_reserve_voter_replaced() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.set("n4", Some(VoterEligibility::Preferred));
@@ -436,7 +436,7 @@ fn preferred_machine_gets_a_seat_and_a_reserve_gives_its_own_away() {
 }
 
 #[test]
-fn preferred_voter_that_reboots_keeps_its_seat_though_another_is_preferred() {
+fn rebooting_preferred_voter_is_not_displaced() {
     let mut town = TestCluster::new(4, 3);
     for name in ["n1", "n2", "n3", "n4"] {
         town.set(name, Some(VoterEligibility::Preferred));
@@ -450,7 +450,7 @@ fn preferred_voter_that_reboots_keeps_its_seat_though_another_is_preferred() {
 }
 
 #[test]
-fn machine_that_does_not_take_the_log_is_dismissed() {
+fn learner_that_never_catches_up_is_removed() {
     let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n3").on = false;
@@ -462,14 +462,14 @@ fn machine_that_does_not_take_the_log_is_dismissed() {
 }
 
 #[test]
-fn change_that_was_left_half_way_comes_first() {
+fn joint_configuration_is_completed_first() {
     let mut council = VoterSelector::new(VoterTimeouts::default(), None);
     let member = Member { key: "a".to_owned(), votes: true, follows: true };
     let members = Members { leader: 1, all: [(1, member)].into(), unsettled: true };
     assert_eq!(council.look(&members, &[], Duration::ZERO), Some(Change::Settle));
 }
 
-/// A sequence of numbers that looks random.
+/// A seeded pseudo-random number generator.
 fn random(seed: u64) -> impl FnMut(u64) -> u64 {
     let mut state = seed.wrapping_mul(2).wrapping_add(0x9e37_79b9_7f4a_7c15);
     move |below| {
@@ -483,10 +483,10 @@ fn random(seed: u64) -> impl FnMut(u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
-    /// Whoever dies, comes back, moves or is told what: the rules of [`TestCluster::elect`] hold, and when nothing happens any more the right
-    /// number votes, of those who may, and nobody changes that.
+    /// Under random failures, recoveries, and zone and eligibility changes, the invariants of [`TestCluster::elect`] hold, and the
+    /// membership converges to the right number of eligible voters.
     #[test]
-    fn rules_hold_in_any_story_and_it_ends_in_peace(seed: u64, machines in 3..9_usize) {
+    fn membership_invariants_hold_and_converge_under_random_events(seed: u64, machines in 3..9_usize) {
         let mut town = TestCluster::new(machines, 3);
         let mut draw = random(seed);
         let names: Vec<String> = town.houses.keys().cloned().collect();
@@ -496,7 +496,7 @@ proptest! {
                 0..=3 => {
                     let on = town.house(name).on;
                     town.house(name).on = !on;
-                    // No cluster outlives the loss of its majority.
+                    // No cluster survives the loss of quorum.
                     if town.margin() < 0 {
                         town.house(name).on = true;
                     }
@@ -530,9 +530,9 @@ proptest! {
         prop_assert_eq!(unwelcome, 3_usize.saturating_sub(able));
     }
 
-    /// Machines are lost for good one after another and others come: as long as there are three, the cluster lives.
+    /// The cluster survives the one-by-one loss and replacement of its machines, as long as three remain.
     #[test]
-    fn cluster_outlives_all_its_founders(seed: u64) {
+    fn cluster_survives_loss_of_all_initial_members(seed: u64) {
         let mut town = TestCluster::new(4, 3);
         let mut draw = random(seed);
         for number in 5..25 {

@@ -1,4 +1,4 @@
-//! How many pods a workload has, by what they are good for.
+//! Replica counts of a workload: active, ready, available and terminating.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ use crate::cache::{Cache, PodCounts};
 use crate::plan::Plan;
 use crate::pod::{Pod, rest_of};
 
-/// Pods counted at one moment. Finished pods count nowhere, terminating ones only as such.
+/// A snapshot of pod counts. Finished pods are excluded, and terminating pods count only as terminating.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     /// Neither finished nor terminating.
     pub(crate) active: i32,
-    /// Of those, ready.
+    /// Active and ready.
     pub(crate) ready: i32,
-    /// Of those, ready for long enough.
+    /// Ready for at least `minReadySeconds`.
     pub(crate) available: i32,
     /// Terminating, but not finished.
     pub(crate) terminating: i32,
-    /// When the next one becomes available if it stays ready.
+    /// The time until the next ready pod becomes available.
     pub(crate) next: Option<Duration>,
 }
 
 impl Counts {
-    /// Of these tallies together; ready pods are available after `min_ready_seconds`.
+    /// Sums these pod groups. Ready pods are available after `min_ready_seconds`.
     pub(crate) fn of<'a>(
         tallies: impl Iterator<Item = &'a PodCounts>,
         min_ready_seconds: Option<i32>,
@@ -45,7 +45,7 @@ impl Counts {
         counts
     }
 
-    /// Of all pods that the object with this uid manages.
+    /// Counts the pods of the controller with this UID.
     pub(crate) fn of_controller(
         world: &Cache,
         (namespace, uid): (&str, &str),
@@ -57,33 +57,33 @@ impl Counts {
     }
 }
 
-/// As statuses count.
+/// Converts a count to a status field, saturating.
 pub(crate) fn number(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// The same where a status leaves out what is none.
+/// Converts a count to a status field that omits zero.
 pub(crate) fn nonzero(count: usize) -> Option<i32> {
     (count > 0).then(|| number(count))
 }
 
-/// A count of a spec or a status.
+/// Converts an optional API count; unset or negative gives zero.
 pub(crate) fn size(count: Option<i32>) -> usize {
     usize::try_from(count.unwrap_or_default()).unwrap_or_default()
 }
 
-/// How many of `total` a count or a percentage is; a part of a pod is a whole one.
+/// Resolves a count or percentage of `total`, rounding up.
 pub(crate) fn share(amount: Option<&IntOrString>, total: usize) -> Option<usize> {
     let amount = podium_types::to_value(amount?).ok()?;
     usize::try_from(resolve(&amount, number(total).into(), Rounding::Up)?).ok()
 }
 
-/// Seconds of a spec.
+/// Converts an API field in seconds.
 pub(crate) fn seconds(count: impl TryInto<u64>) -> Duration {
     Duration::from_secs(count.try_into().unwrap_or_default())
 }
 
-/// Whether a pod has been ready for long enough. If only time is lacking, the plan looks again when it has.
+/// Whether a pod has been ready for `min_ready_seconds`. If it is still within that time, requeues the plan.
 pub(crate) fn available(
     pod: &Pod,
     min_ready_seconds: Option<i32>,

@@ -1,6 +1,6 @@
-//! The templates that a workload has had, each in a ControllerRevision: what `kubectl rollout history` and `undo` read.
+//! ControllerRevision history of a workload's templates, used by `kubectl rollout history` and `undo`.
 //!
-//! Going back to an earlier template takes its old revision and gives it the next number, so pods that still are of it stay.
+//! A rollback reuses the old ControllerRevision with the next number, so pods still on that revision are kept.
 
 use podium_types::k8s::api::apps::v1::ControllerRevision;
 use podium_types::k8s::api::core::v1::PodTemplateSpec;
@@ -18,16 +18,16 @@ use crate::plan::Plan;
 
 const HASH_LENGTH: usize = 10;
 
-/// One template.
+/// One ControllerRevision.
 #[derive(Clone, Copy)]
 pub(crate) struct Revision<'a> {
     object: &'a Object,
     record: &'a ControllerRevision,
 }
 
-/// All of a workload.
+/// All revisions of a workload.
 pub(crate) struct History<'a> {
-    /// Of the template that it has now.
+    /// The revision of the current template.
     pub(crate) latest: Revision<'a>,
     /// The oldest first.
     earlier: Vec<Revision<'a>>,
@@ -42,12 +42,12 @@ impl<'a> Revision<'a> {
         self.name().rsplit('-').next().unwrap_or_default()
     }
 
-    /// The template, as the patch that brings it back.
+    /// The patch that restores the template.
     pub(crate) fn data(self) -> &'a Value {
         &self.record.data.0
     }
 
-    /// The template. Users may write revisions too: what has not the shape of a template is an empty one.
+    /// The template. Users can write revisions too, so a malformed one yields an empty template.
     pub(crate) fn template(self) -> Value {
         let text = self.data()["spec"]["template"].to_string();
         let template: PodTemplateSpec = serde_json::from_slice(text.as_bytes()).unwrap_or_default();
@@ -94,7 +94,7 @@ impl<'a> History<'a> {
         self.earlier.iter().chain([&self.latest]).find(|it| it.name() == name).copied()
     }
 
-    /// Deletes the oldest of those that nothing needs, until so many are left.
+    /// Deletes the oldest unused revisions until `keep` remain.
     pub(crate) fn prune(
         &self,
         keep: Option<i32>,

@@ -1,7 +1,7 @@
-//! Which objects a workload owns: those that name it as their controller and that its selector selects.
+//! Controller references: a workload owns the objects that name it as their controller and match its selector.
 //!
-//! Selected objects without a controller are adopted, owned objects that are not selected any more are released. Invariant: an object
-//! that names another controller is never touched, whatever its labels.
+//! Matching orphans are adopted, and owned objects that no longer match are released. Invariant: an object with another controller is never
+//! touched, whatever its labels.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, PodClass};
 use crate::selector::{self, Labels};
 
-/// A workload, as what it owns describes it. One that is being deleted neither adopts nor releases.
+/// A workload with its selector. A terminating workload neither adopts nor releases.
 pub(crate) struct Owner<'a> {
     pub(crate) object: &'a Object,
     pub(crate) selector: &'a LabelSelector,
 }
 
-/// What an object is to an owner.
+/// An object's relation to a workload.
 enum Relation {
-    /// Its own.
+    /// Owned by the workload.
     Owned,
-    /// Free, and selected.
+    /// An orphan that matches the selector.
     Adoptable,
-    /// Its own by reference only.
+    /// Owned, but no longer matching the selector.
     Strayed,
-    /// Another's business.
+    /// Unrelated to the workload.
     Foreign,
 }
 
-/// The pods of an owner, by likeness.
+/// A workload's pods, in groups.
 pub(crate) struct OwnedPods<'a> {
     /// Owned now, or after the steps.
     pub(crate) tallies: Vec<(&'a Arc<PodClass>, Cow<'a, PodCounts>)>,
@@ -44,7 +44,7 @@ pub(crate) struct OwnedPods<'a> {
     pub(crate) steps: Vec<Step>,
 }
 
-/// The objects of an owner that are no pods.
+/// A workload's owned objects other than pods.
 pub(crate) struct OwnedObjects<'a, T> {
     /// Owned now, or after the steps.
     pub(crate) objects: Vec<(&'a Arc<ObjectKey>, &'a Arc<T>)>,
@@ -52,7 +52,7 @@ pub(crate) struct OwnedObjects<'a, T> {
     pub(crate) steps: Vec<Step>,
 }
 
-/// The reference that makes an object this one's.
+/// Builds a controller reference to `owner`.
 pub(crate) fn reference_to(owner: &Object) -> OwnerReference {
     let (api_version, kind) = owner.type_names();
     OwnerReference {
@@ -65,7 +65,7 @@ pub(crate) fn reference_to(owner: &Object) -> OwnerReference {
     }
 }
 
-/// The workloads of a kind that a change concerns: the one that it is of, and those that own or may adopt the pod or revision that it is of.
+/// The workloads of kind `T` that a change affects: the changed one, or those that own or may adopt the changed pod or revision.
 pub(crate) fn concerned<T: Typed + 'static>(world: &Cache, change: &Change) -> Vec<ObjectKey> {
     if change.key.resource == T::RESOURCE {
         return vec![(*change.key).clone()];
@@ -93,7 +93,7 @@ pub(crate) fn claimants<T: Typed + 'static>(world: &Cache, object: &Object) -> V
 }
 
 impl<'a> Owner<'a> {
-    /// The owner's pods, one by one, for those to whom each is another; or the plan that has to settle first which they are.
+    /// Lists the workload's pods individually. `Err` holds the adoptions and releases that must be applied first.
     pub(crate) fn each_pod<'w>(
         &self,
         world: &'w Cache,
@@ -107,8 +107,7 @@ impl<'a> Owner<'a> {
         Ok(tallies.flat_map(|(_, tally)| tally.pods()).map(|pod| &**pod).collect())
     }
 
-    /// Sorts out the pods in the owner's namespace, at the cost of how many likenesses there are, not of how many pods. A free one
-    /// is adopted if it `suits`.
+    /// Classifies the namespace's pods, at a cost proportional to the number of groups. A matching orphan is adopted if `suits` accepts it.
     pub(crate) fn pods<'w>(&self, world: &'w Cache, suits: impl Fn(&Pod) -> bool) -> OwnedPods<'w> {
         let (namespace, uid) = (&self.object.key.namespace, self.object.uid());
         let candidates: Vec<_> = if planted_bugs::active(Bug::AdoptForeignPod) {
@@ -140,7 +139,7 @@ impl<'a> Owner<'a> {
         owned
     }
 
-    /// Sorts out the objects of another kind.
+    /// Classifies the objects of another kind.
     pub(crate) fn objects<'w, T: Typed + 'static>(&self, world: &'w Cache) -> OwnedObjects<'w, T> {
         let namespace = &self.object.key.namespace;
         let candidates: Vec<&Object> = if planted_bugs::active(Bug::AdoptForeignPod) {
@@ -202,7 +201,7 @@ impl<'a> Owner<'a> {
     }
 }
 
-/// A patch that sets the owner references, if nobody changed the object since.
+/// A patch that sets the owner references, conditional on the resourceVersion.
 pub(crate) fn replace_references(
     key: &ObjectKey,
     revision: u64,

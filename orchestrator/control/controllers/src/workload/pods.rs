@@ -1,4 +1,4 @@
-//! Pods of a workload: made from a template, deleted, and what users are told of it.
+//! Pod creation and deletion for workload controllers, with the corresponding Events.
 
 use std::time::Duration;
 
@@ -13,20 +13,19 @@ use crate::object::Object;
 use crate::plan::{Plan, Verb};
 use crate::pod::{Pod, rest_of};
 
-/// The most pods that one plan creates or deletes. The rest follows when these are seen, so that one workload cannot keep the store from
-/// all others.
+/// Maximum pod creations or deletions per plan, so that one workload cannot monopolize the store. The rest follow once these are observed.
 pub(crate) const BURST: usize = 500;
 
-/// A pod that its node refuses is offered to it so often, and not as fast as both can write.
+/// Minimum interval for recreating a pod that its node rejects, to avoid a hot loop.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// How many pods of a template one plan makes at most. Each is a copy of it in the leader's memory, before any quota is asked.
+/// The maximum number of pods per plan for a template. Each is a copy in the leader's memory before any quota check.
 pub(crate) fn burst_of(template: &Value) -> usize {
     const PLAN_BYTES: usize = 1 << 20;
     (PLAN_BYTES / template.to_string().len()).clamp(1, BURST)
 }
 
-/// A workload, and the controller that speaks for it.
+/// A workload and the controller name used in its Events.
 #[derive(Clone, Copy)]
 pub(crate) struct Workload<'a> {
     pub(crate) object: &'a Object,
@@ -34,8 +33,8 @@ pub(crate) struct Workload<'a> {
 }
 
 impl Workload<'_> {
-    /// Names for new pods that begin with `base`. No pod has them, and the same shortage gives the same ones: `pods` is a number that is
-    /// another whenever the workload has other pods.
+    /// Generates unused pod names with the prefix `base`. The same shortfall yields the same names; `pods` is a fingerprint of the current
+    /// pods.
     pub(crate) fn fresh_names(
         self,
         world: &Cache,
@@ -53,13 +52,13 @@ impl Workload<'_> {
         names.map(move |digest| derived::join(base, '-', &digest, 5)).filter(is_free)
     }
 
-    /// A number that is another whenever the workload has other pods.
+    /// A hash that changes whenever the workload's set of pods does.
     pub(crate) fn fingerprint(self, world: &Cache) -> u64 {
         let tallies = world.tallies_of(&self.object.key.namespace, self.object.uid());
         tallies.fold(0, |sum, (_, tally)| sum.wrapping_add(tally.fingerprint))
     }
 
-    /// Makes a pod from a template, given as the API has it.
+    /// Creates a pod from a JSON pod template.
     pub(crate) fn create(self, template: &Value, name: &str, plan: &mut Plan) {
         let ObjectKey { namespace, name: owner, .. } = &*self.object.key;
         let mut metadata = json!({
@@ -83,7 +82,7 @@ impl Workload<'_> {
         plan.push_told(pod.delete(), notice);
     }
 
-    /// Deletes a pod that has finished and should not have, so that another can take its place.
+    /// Deletes a pod that finished unexpectedly, so that it can be replaced.
     pub(crate) fn clear_away(self, pod: &Pod, now: Now, plan: &mut Plan) {
         match rest_of(RETRY, pod.metadata.created, now) {
             _ if pod.terminating() => {}
@@ -92,7 +91,7 @@ impl Workload<'_> {
         }
     }
 
-    /// What to tell when the API refused to make or to delete a pod.
+    /// The Event for a rejected pod creation or deletion.
     pub(crate) fn refused(self, verb: Verb, message: &str) -> Option<EventRecord> {
         let (reason, doing) = match verb {
             Verb::Create => ("FailedCreate", "creating"),
@@ -103,7 +102,7 @@ impl Workload<'_> {
         Some(self.object.notice(self.component, Severity::Warning, reason, message))
     }
 
-    /// Something to tell about the workload.
+    /// Builds a Normal Event about the workload.
     pub(crate) fn notice(self, reason: &str, message: String) -> EventRecord {
         self.object.notice(self.component, Severity::Normal, reason, message)
     }

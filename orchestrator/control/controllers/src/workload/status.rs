@@ -1,4 +1,4 @@
-//! The status of a workload: written if it is another than before, and not at every pod of thousands.
+//! Workload status updates: skipped if unchanged, and batched during pod churn.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use crate::object::Object;
 use crate::plan::Plan;
 
-/// How long numbers that are on the move may stay unwritten. Whoever watches a rollout sees two a second; a workload that
-/// grows by thousands of pods a second would otherwise write as often as the store commits.
+/// The maximum delay of a counter-only update. A rollout shows two updates per second; a fast-growing workload would otherwise write at
+/// every store commit.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The step that gives an object this status, if it has another and nobody has changed the object since.
+/// The step that writes a changed status, conditional on the resourceVersion.
 pub(crate) fn write<S: Serialize + PartialEq>(
     object: &Object,
     before: &S,
@@ -26,7 +26,7 @@ pub(crate) fn write<S: Serialize + PartialEq>(
     Some(write_noted(object, &value(before)?, value(after)?, None))
 }
 
-/// The same together with annotations, for what a controller has to remember and the status has no field for.
+/// Writes the status together with annotations, which hold controller state that has no status field.
 pub(crate) fn write_noted(
     object: &Object,
     before: &Value,
@@ -41,15 +41,15 @@ pub(crate) fn write_noted(
     Step::Patch { key: (*object.key).clone(), subresource: Some("status"), patch }
 }
 
-/// Adds a status to a plan. If there is nothing else to do, it may wait for [`PATIENCE`], unless it is `news`: something that
-/// somebody waits for.
+/// Adds a status update to a plan. If it is the only step, it may be deferred by [`PATIENCE`], unless `news` indicates that clients are
+/// waiting for it.
 pub(crate) fn add(plan: &mut Plan, step: Step, news: bool) {
     let alone = plan.steps.is_empty();
     plan.push(step);
     plan.may_wait = (alone && !news).then_some(PATIENCE);
 }
 
-/// The merge patch (RFC 7386) that leaves `after` where `before` was.
+/// The merge patch (RFC 7386) that turns `before` into `after`.
 fn replacing(before: &Value, after: Value) -> Value {
     let Value::Object(before) = before else { return after };
     let Value::Object(mut after) = after else { return after };
@@ -69,7 +69,7 @@ mod tests {
     use super::replacing;
 
     #[test]
-    fn what_is_gone_is_said_to_be() {
+    fn merge_patch_nulls_removed_fields() {
         let before = json!({"a": 1, "b": {"c": 1, "d": 2}, "e": [1, 2]});
         let after = json!({"b": {"d": 3}, "e": [2], "f": 4});
         let patch = json!({"a": null, "b": {"c": null, "d": 3}, "e": [2], "f": 4});

@@ -1,4 +1,4 @@
-//! Endpoints beside slices, and the objects that tell of Services' addresses.
+//! Tests for Endpoints, EndpointSlice mirroring, IPAddresses and ServiceCIDRs.
 
 use podium_controllers::voters::contenders;
 use podium_types::k8s::api::core::v1::{Endpoints, Node};
@@ -21,7 +21,7 @@ fn key_of(name: &str) -> ObjectKey {
     ObjectKey::new(resources::ENDPOINTS, "default", name)
 }
 
-/// Ready ones, and others, with the port of the first.
+/// The ready and not-ready address counts, and the first port.
 fn told(cluster: &Cluster, name: &str) -> Option<(usize, usize, Option<i32>)> {
     let endpoints: Endpoints =
         podium_types::from_value(&cluster.api.get(&key_of(name))?).expect("its shape");
@@ -63,7 +63,7 @@ fn endpoints_of_a_service_follow_its_pods() {
 }
 
 #[test]
-fn endpoints_that_a_user_writes_become_slices() {
+fn user_written_endpoints_are_mirrored_to_slices() {
     let mut cluster = cluster(1);
     let mut manual = objects::service("db", "");
     manual["spec"]["selector"] = Value::Null;
@@ -124,7 +124,7 @@ fn endpoints_that_a_user_writes_become_slices() {
 }
 
 #[test]
-fn slices_that_others_write_are_left_alone() {
+fn third_party_slices_are_left_alone() {
     let mut cluster = cluster(1);
     cluster.put(objects::service("web", "web"));
     cluster.put(objects::pod("a", "web", 10));
@@ -150,7 +150,7 @@ fn slices_that_others_write_are_left_alone() {
 }
 
 #[test]
-fn an_address_gets_its_object_back() {
+fn deleted_ip_address_object_is_recreated() {
     let mut cluster = cluster(1);
     cluster.put(objects::service("web", "web"));
     cluster.settle();
@@ -167,7 +167,7 @@ fn an_address_gets_its_object_back() {
 }
 
 #[test]
-fn a_range_goes_when_nobody_has_an_address_of_it() {
+fn service_cidr_is_removed_once_unused() {
     let mut cluster = cluster(1);
     let key = |name: &str| ObjectKey::new(resources::SERVICE_CIDRS, "", name);
     let range = |name: &str, cidr: &str| json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": name}, "spec": {"cidrs": [cidr]}});
@@ -189,7 +189,7 @@ fn a_range_goes_when_nobody_has_an_address_of_it() {
     assert_eq!(ready(&cluster, "more"), told("False", "Terminating"));
     assert_at_rest(&cluster);
 
-    // Another range that has the address, too, lets it go.
+    // A second range that covers the address unblocks the deletion.
     cluster.put(range("wide", "203.0.112.0/23"));
     cluster.settle();
     assert_eq!(ready(&cluster, "more"), None);
@@ -203,7 +203,7 @@ fn a_range_goes_when_nobody_has_an_address_of_it() {
 }
 
 #[test]
-fn nodes_name_their_parts_of_ipv6_once_the_cluster_has_it() {
+fn nodes_get_ipv6_pod_cidrs_when_cluster_is_dual_stack() {
     let mut cluster = cluster(1);
     let key = cluster.api.typed::<Node>().remove(0).0;
     cluster.patch(&key, None, json!({"spec": {"podCIDRs": ["10.244.1.0/24"]}}));
@@ -220,7 +220,7 @@ fn nodes_name_their_parts_of_ipv6_once_the_cluster_has_it() {
 }
 
 #[test]
-fn a_machine_behind_nat_is_denied_a_vote() {
+fn machine_behind_nat_cannot_be_a_voter() {
     let mut cluster = cluster(1);
     let key = cluster.api.typed::<Node>().remove(0).0;
     cluster.put(json!({

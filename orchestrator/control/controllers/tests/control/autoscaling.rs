@@ -20,7 +20,7 @@ fn autoscaler(name: &str) -> Value {
     })
 }
 
-/// Two replicas, each of which has the 50m that it should have.
+/// Two replicas, each at its target usage of 50m.
 fn balanced(spec: Value) -> (Cluster, ObjectKey) {
     let mut cluster = cluster(2);
     cluster.put(objects::deployment("web", 2, "image:1"));
@@ -29,7 +29,7 @@ fn balanced(spec: Value) -> (Cluster, ObjectKey) {
     (cluster, key)
 }
 
-/// The replicas after so many seconds of a load.
+/// The replica count after `seconds` under this load.
 fn under(cluster: &mut Cluster, milli_cpu: u64, seconds: u64) -> usize {
     cluster.load(milli_cpu);
     cluster.settle_for(Duration::from_secs(seconds));
@@ -41,7 +41,7 @@ fn reasons(cluster: &Cluster, key: &ObjectKey) -> [Value; 2] {
 }
 
 #[test]
-fn replicas_rise_at_once_and_fall_after_the_window() {
+fn hpa_scales_up_at_once_and_down_after_stabilization() {
     let (mut cluster, key) = balanced(json!({}));
     assert_eq!(under(&mut cluster, 109, 60), 2, "within the tolerance");
     assert_eq!(
@@ -57,7 +57,7 @@ fn replicas_rise_at_once_and_fall_after_the_window() {
 }
 
 #[test]
-fn policies_set_the_pace_and_bounds_the_end() {
+fn hpa_respects_scaling_policies_and_replica_bounds() {
     let policies = json!([{"type": "Pods", "value": 1, "periodSeconds": 55}, {"type": "Percent", "value": 100, "periodSeconds": 55}]);
     let behavior = json!({"scaleUp": {"policies": policies, "selectPolicy": "Min"}, "scaleDown": {"selectPolicy": "Disabled"}});
     let (mut cluster, key) = balanced(json!({"behavior": behavior, "maxReplicas": 5}));
@@ -69,7 +69,7 @@ fn policies_set_the_pace_and_bounds_the_end() {
 }
 
 #[test]
-fn nothing_is_given_away_for_want_of_knowledge() {
+fn hpa_does_not_scale_down_on_missing_metrics() {
     let (mut cluster, _) = balanced(json!({}));
     cluster.silence("n2", true);
     assert_eq!(under(&mut cluster, 10, 400), 2, "the silent one may be busy");
@@ -80,7 +80,7 @@ fn nothing_is_given_away_for_want_of_knowledge() {
 }
 
 #[test]
-fn one_container_can_be_the_measure() {
+fn hpa_scales_on_container_resource_metric() {
     let (mut cluster, key) = balanced(json!({"maxReplicas": 4}));
     let side = json!({"name": "side", "image": "side:1", "restartPolicy": "Always"});
     cluster.respec(
@@ -101,7 +101,7 @@ fn one_container_can_be_the_measure() {
 }
 
 #[test]
-fn an_autoscaler_that_cannot_work_says_why() {
+fn inactive_hpa_reports_reason() {
     let (mut cluster, key) = balanced(json!({}));
     let web = objects::deployment_key("default", "web");
     cluster.respec(&key, json!({"metrics": vec![&autoscaler("web")["spec"]["metrics"][0]; 33]}));
@@ -135,7 +135,7 @@ fn each_ten() -> Value {
     json!({"type": "AverageValue", "averageValue": "10"})
 }
 
-/// The replicas after a round in which the metric has these values, of the objects of these names.
+/// The replica count after a round with these per-object metric values.
 fn told(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
     let reading =
         |(of, value): &(&str, i64)| MetricSample { of: (*of).into(), value_milli: value * 1000 };
@@ -145,7 +145,7 @@ fn told(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
 }
 
 #[test]
-fn an_external_metric_is_shared_among_the_replicas() {
+fn external_metric_is_averaged_over_replicas() {
     let (mut cluster, key) = balanced(by("External", &each_ten()));
     let question = &cluster.inquiries[0].questions[0];
     assert_eq!((&*question.metric, &*question.series), ("jobs", "queue=a"));
@@ -161,7 +161,7 @@ fn an_external_metric_is_shared_among_the_replicas() {
 }
 
 #[test]
-fn the_value_of_an_object_is_a_factor() {
+fn object_metric_scales_replicas_proportionally() {
     let (mut cluster, key) = balanced(by("Object", &json!({"type": "Value", "value": "10"})));
     let service = ObjectRef { group: String::new(), kind: "Service".into(), name: "s".into() };
     assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Object(service));
@@ -177,7 +177,7 @@ fn the_value_of_an_object_is_a_factor() {
 }
 
 #[test]
-fn a_pod_without_a_value_counts_against_a_change() {
+fn pod_without_metric_dampens_scaling() {
     let (mut cluster, key) = balanced(by("Pods", &each_ten()));
     assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Pods("app=web".to_owned()));
     let pods = cluster.api.typed::<Pod>();
@@ -190,7 +190,7 @@ fn a_pod_without_a_value_counts_against_a_change() {
 }
 
 #[test]
-fn a_server_of_metrics_that_hangs_holds_up_only_those_who_ask_it() {
+fn hung_metrics_server_delays_only_its_own_hpas() {
     let (mut cluster, _) = balanced(json!({}));
     cluster.put(objects::deployment("queue", 1, "image:1"));
     let mut waiting = autoscaler("queue");
@@ -208,7 +208,7 @@ fn a_server_of_metrics_that_hangs_holds_up_only_those_who_ask_it() {
 }
 
 #[test]
-fn a_custom_resource_is_scaled_by_its_subresource() {
+fn hpa_scales_custom_resource_through_scale_subresource() {
     let (mut cluster, key) = balanced(json!({}));
     let target = json!({"apiVersion": "example.org/v1", "kind": "Flock", "name": "f"});
     cluster.respec(&key, json!({"scaleTargetRef": target}));

@@ -33,7 +33,7 @@ fn condition(cluster: &Cluster, key: &ObjectKey, name: &str) -> Value {
 }
 
 #[test]
-fn a_name_that_is_taken_is_given_when_it_becomes_free() {
+fn conflicting_crd_name_is_accepted_once_free() {
     let mut cluster = cluster(0);
     let first = define(&mut cluster, "gizmos", "Gizmo", &["g"]);
     let second = define(&mut cluster, "gadgets", "Gadget", &["gd", "g"]);
@@ -64,7 +64,7 @@ fn a_name_that_is_taken_is_given_when_it_becomes_free() {
 }
 
 #[test]
-fn a_definition_goes_when_its_objects_have_gone_and_says_which_it_waits_for() {
+fn crd_deletion_waits_for_and_reports_remaining_objects() {
     let mut cluster = cluster(0);
     let definition = define(&mut cluster, "gadgets", "Gadget", &[]);
     for number in 0..20 {
@@ -104,7 +104,7 @@ fn a_definition_goes_when_its_objects_have_gone_and_says_which_it_waits_for() {
 }
 
 #[test]
-fn a_namespace_is_emptied_though_the_webhook_that_converts_its_objects_has_gone() {
+fn namespace_deletion_succeeds_without_conversion_webhook() {
     let mut cluster = cluster(0);
     let definition = define(&mut cluster, "gadgets", "Gadget", &[]);
     cluster.put(objects::namespace("shop"));

@@ -9,7 +9,7 @@ use crate::support::cluster::Cluster;
 use crate::support::objects;
 use crate::{assert_at_rest, cluster};
 
-/// The minute, since the epoch, in which clusters of tests begin; 20 seconds of it are gone.
+/// The test clock's starting minute since the epoch. The clock starts 20 seconds into it.
 const BEGINNING: i64 = 28_333_333;
 
 fn every_minute(spec: Value) -> (Cluster, ObjectKey) {
@@ -22,7 +22,7 @@ fn every_minute(spec: Value) -> (Cluster, ObjectKey) {
     (cluster, cron)
 }
 
-/// The minutes that have a Job when so many more have passed.
+/// Advances by `minutes` and returns the scheduled minutes that have a Job.
 fn after(cluster: &mut Cluster, minutes: u64) -> Vec<i64> {
     cluster.settle_for(Duration::from_secs(60 * minutes));
     let minute = |name: String| name["tick-".len()..].parse::<i64>().expect("a minute") - BEGINNING;
@@ -34,7 +34,7 @@ fn finish_all(cluster: &mut Cluster) {
 }
 
 #[test]
-fn runs_overlap_wait_or_replace_each_other_as_the_cron_job_says() {
+fn cron_job_follows_concurrency_policy() {
     let cases: [(&str, &[i64], &[i64]); 3] =
         [("Allow", &[1, 2, 3, 4], &[2, 3, 4]), ("Forbid", &[1], &[1, 4]), ("Replace", &[4], &[4])];
     for (policy, running, then) in cases {
@@ -49,7 +49,7 @@ fn runs_overlap_wait_or_replace_each_other_as_the_cron_job_says() {
 }
 
 #[test]
-fn suspended_cron_job_starts_nothing_and_makes_up_for_the_last_time_within_its_deadline() {
+fn resumed_cron_job_runs_last_missed_time_within_deadline() {
     for (deadline, runs, missed) in [(30, &[5, 6][..], 0), (10, &[6], 1)] {
         let (mut cluster, cron) =
             every_minute(json!({"suspend": true, "startingDeadlineSeconds": deadline}));
@@ -61,7 +61,7 @@ fn suspended_cron_job_starts_nothing_and_makes_up_for_the_last_time_within_its_d
 }
 
 #[test]
-fn clocks_that_jump_neither_stop_a_cron_job_nor_repeat_a_minute() {
+fn clock_jumps_neither_stall_cron_job_nor_repeat_runs() {
     let (mut cluster, _) = every_minute(json!({"successfulJobsHistoryLimit": 0}));
     let jumps: [(i64, &[i64]); 5] = [
         (0, &[1, 2]),
@@ -79,7 +79,7 @@ fn clocks_that_jump_neither_stop_a_cron_job_nor_repeat_a_minute() {
 }
 
 #[test]
-fn minute_has_one_run_though_its_leader_dies_and_its_job_is_deleted() {
+fn cron_job_runs_once_despite_failover_and_job_deletion() {
     for calls in 1..8 {
         let (mut cluster, _) = every_minute(json!({}));
         cluster.pass(Duration::from_secs(60));

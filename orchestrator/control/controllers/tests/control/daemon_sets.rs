@@ -17,7 +17,7 @@ fn running(spec: Value) -> (Cluster, ObjectKey) {
 }
 
 #[test]
-fn every_node_has_a_daemon_and_gets_another_for_one_that_ends() {
+fn daemon_set_runs_and_replaces_one_pod_per_node() {
     let (mut cluster, set) = running(json!({}));
     cluster.respec(&objects::node_key("n1"), json!({"unschedulable": true}));
     let pods = cluster.active();
@@ -55,7 +55,7 @@ fn daemons_follow_the_labels_and_taints_of_nodes() {
 }
 
 #[test]
-fn daemons_are_renewed_within_their_bounds() {
+fn daemon_set_update_respects_surge_and_unavailability() {
     for (surge, unavailable) in [(0, 1), (1, 0)] {
         let rolling = json!({"maxSurge": surge, "maxUnavailable": unavailable});
         let (mut cluster, set) = running(json!({"updateStrategy": {"rollingUpdate": rolling}}));
@@ -73,7 +73,7 @@ fn daemons_are_renewed_within_their_bounds() {
 }
 
 #[test]
-fn going_back_restarts_no_daemon_that_was_not_renewed() {
+fn daemon_set_rollback_keeps_pods_not_yet_updated() {
     let (mut cluster, set) = running(json!({}));
     let before = cluster.active();
     cluster.respec(&set, json!({"template": {"spec": objects::pod_spec("too-large", 9000)}}));
@@ -85,7 +85,7 @@ fn going_back_restarts_no_daemon_that_was_not_renewed() {
 }
 
 #[test]
-fn new_node_takes_other_pods_when_its_daemons_serve_or_after_five_minutes() {
+fn startup_taint_is_removed_when_daemons_are_ready_or_on_timeout() {
     let (mut cluster, _) = running(json!({}));
     for (node, milli_cpu, wait) in [("roomy", 2000, 0), ("tiny", 50, 300)] {
         cluster.put(objects::node(node, milli_cpu, 20));

@@ -40,7 +40,7 @@ fn counts(cluster: &Cluster) -> [i32; 4] {
 }
 
 #[test]
-fn a_budget_counts_against_what_its_workloads_want() {
+fn pdb_counts_against_desired_replicas() {
     let mut cluster = cluster(1);
     cluster.put(objects::replica_set("web", 4));
     cluster.put(budget(&json!({"maxUnavailable": "30%"})));
@@ -56,7 +56,7 @@ fn a_budget_counts_against_what_its_workloads_want() {
 }
 
 #[test]
-fn a_pod_that_goes_is_missed_until_another_serves() {
+fn pdb_counts_deleted_pod_as_unhealthy_until_replaced() {
     let mut cluster = cluster(1);
     cluster.put(objects::replica_set("web", 2));
     cluster.put(budget(&json!({"minAvailable": 1})));
@@ -75,7 +75,7 @@ fn a_pod_that_goes_is_missed_until_another_serves() {
 }
 
 #[test]
-fn an_evicted_pod_that_does_not_go_counts_again_after_a_while() {
+fn pdb_disrupted_pod_entry_expires() {
     let mut cluster = cluster(1);
     cluster.put(objects::replica_set("web", 2));
     cluster.put(budget(&json!({"minAvailable": 1})));

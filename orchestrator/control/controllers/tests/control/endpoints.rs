@@ -76,7 +76,7 @@ fn terminating_pod_stays_listed_as_not_ready_until_it_is_gone() {
 }
 
 #[test]
-fn unready_pods_are_published_only_when_asked_for() {
+fn unready_pods_need_publish_not_ready_addresses() {
     let mut cluster = cluster(1);
     let mut eager = objects::service("eager", "web");
     eager["spec"]["publishNotReadyAddresses"] = json!(true);
@@ -111,7 +111,7 @@ fn named_port_with_two_numbers_makes_two_slices() {
 }
 
 #[test]
-fn ports_of_one_number_and_two_protocols_are_two() {
+fn same_port_with_two_protocols_yields_two_ports() {
     let mut cluster = cluster(1);
     let mut service = objects::service("dns", "dns");
     service["spec"]["ports"] = json!([
@@ -150,7 +150,7 @@ fn headless_service_marks_its_slices_and_names_hosts() {
 }
 
 #[test]
-fn slices_hold_at_most_a_hundred_and_one_change_rewrites_one() {
+fn slices_hold_100_endpoints_and_a_change_rewrites_one_slice() {
     let mut cluster = Cluster::new();
     cluster.put(objects::namespace("default"));
     cluster.put(objects::node("big", 100_000, 1000));
@@ -182,7 +182,7 @@ fn slices_hold_at_most_a_hundred_and_one_change_rewrites_one() {
 }
 
 #[test]
-fn slices_go_with_their_service_and_come_back_when_deleted() {
+fn slices_are_recreated_and_deleted_with_their_service() {
     let mut cluster = cluster(1);
     cluster.put(objects::service("web", "web"));
     cluster.put(objects::pod("a", "web", 10));
@@ -198,7 +198,7 @@ fn slices_go_with_their_service_and_come_back_when_deleted() {
 }
 
 #[test]
-fn service_without_selector_is_left_to_its_owner() {
+fn service_without_selector_is_not_managed() {
     let mut cluster = cluster(1);
     let mut manual = objects::service("manual", "web");
     manual["spec"]["selector"] = serde_json::Value::Null;

@@ -1,4 +1,4 @@
-//! How the room of a cluster is shared: between tenants, between nodes, and anew when a node comes.
+//! Tests for tenant fair sharing, bin packing, image locality and rebalancing.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::objects;
 use crate::{assert_at_rest, cluster};
 
-/// A namespace that asks for twelve pods; two nodes have room for as many.
+/// Creates a namespace that requests twelve pods, the capacity of two nodes.
 fn ask(cluster: &mut Cluster, name: &str, weight: Option<&str>) {
     let mut namespace = objects::namespace(name);
     podium_types::object::set_annotation(&mut namespace, WEIGHT, weight);
@@ -27,7 +27,7 @@ fn running(cluster: &Cluster) -> [usize; 3] {
 }
 
 #[test]
-fn a_tenant_uses_what_others_leave_and_gives_it_back() {
+fn tenant_borrows_idle_capacity_and_returns_it() {
     let mut cluster = cluster(2);
     for (name, weight, shares) in
         [("a", "1", [12, 0, 0]), ("b", "1", [6, 6, 0]), ("c", "2", [3, 3, 6])]
@@ -40,7 +40,7 @@ fn a_tenant_uses_what_others_leave_and_gives_it_back() {
 }
 
 #[test]
-fn a_namespace_without_a_weight_neither_yields_nor_takes() {
+fn unweighted_namespace_is_exempt_from_fair_sharing() {
     for [first, second] in [[None, Some("9")], [Some("1"), None]] {
         let mut cluster = cluster(2);
         ask(&mut cluster, "a", first);
@@ -61,7 +61,7 @@ fn packing_fills_one_node_after_the_other() {
 }
 
 #[test]
-fn a_node_that_has_the_image_comes_first_and_does_not_get_all() {
+fn image_locality_is_preferred_but_does_not_dominate() {
     let mut cluster = cluster(2);
     let image = json!({"names": ["docker.io/library/image:1"], "sizeBytes": 1 << 30});
     cluster.patch(&objects::node_key("n2"), Some("status"), json!({"status": {"images": [image]}}));
@@ -72,7 +72,7 @@ fn a_node_that_has_the_image_comes_first_and_does_not_get_all() {
     }
 }
 
-/// Five replicas are on n1 when n2 comes.
+/// Runs five replicas on n1, then adds n2.
 fn lopsided(change: impl FnOnce(&mut Value)) -> Cluster {
     let (mut cluster, mut web) = (cluster(1), objects::deployment("web", 5, "image:1"));
     change(&mut web);
@@ -90,7 +90,7 @@ fn moved_after(cluster: &mut Cluster, seconds: u64) -> usize {
 }
 
 #[test]
-fn pods_are_spread_again_one_by_one_when_a_machine_has_stayed() {
+fn pods_rebalance_one_at_a_time_to_stable_new_node() {
     let mut cluster = lopsided(|_| {});
     assert_eq!([290, 15, 15, 1000].map(|seconds| moved_after(&mut cluster, seconds)), [0, 1, 2, 2]);
     assert_eq!(cluster.told("Rebalanced").len(), 2);
@@ -98,7 +98,7 @@ fn pods_are_spread_again_one_by_one_when_a_machine_has_stayed() {
 }
 
 #[test]
-fn budgets_files_selectors_and_a_word_keep_pods_where_they_are() {
+fn rebalancer_respects_pdbs_local_storage_selectors_and_opt_out() {
     let mut budgeted = lopsided(|_| {});
     budgeted.put(json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web", "namespace": "default"},

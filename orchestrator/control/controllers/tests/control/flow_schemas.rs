@@ -1,4 +1,4 @@
-//! Flow schemas and their levels.
+//! Tests for FlowSchemas and PriorityLevelConfigurations.
 
 use podium_types::kind::resources::{FLOW_SCHEMAS, PRIORITY_LEVELS};
 use podium_types::kinds::flowcontrol::builtin;
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::{assert_at_rest, cluster};
 
 #[test]
-fn a_schema_dangles_while_its_level_is_not_there() {
+fn flow_schema_is_dangling_without_its_priority_level() {
     let mut cluster = cluster(0);
     let object = |kind, spec| json!({"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": kind, "metadata": {"name": "mine"}, "spec": spec});
     let dangles = |cluster: &mut crate::Cluster| {
@@ -28,7 +28,7 @@ fn a_schema_dangles_while_its_level_is_not_there() {
 }
 
 #[test]
-fn standard_schemas_and_levels_come_back() {
+fn built_in_flow_control_objects_are_recreated() {
     let mut cluster = cluster(0);
     for (key, object) in builtin::objects() {
         cluster.put(object.clone());

@@ -47,7 +47,7 @@ fn there(cluster: &Cluster, names: &[&str]) -> Vec<bool> {
 }
 
 #[test]
-fn chain_of_dependents_goes_after_its_owner_in_the_background() {
+fn background_deletion_cascades_to_dependents() {
     let mut cluster = cluster(0);
     put(&mut cluster, "a", &[]);
     put(&mut cluster, "b", &[("a", false)]);
@@ -61,7 +61,7 @@ fn chain_of_dependents_goes_after_its_owner_in_the_background() {
 }
 
 #[test]
-fn foreground_owner_goes_after_its_blocking_dependents() {
+fn foreground_deletion_waits_for_blocking_dependents() {
     let mut cluster = cluster(0);
     put(&mut cluster, "a", &[]);
     put(&mut cluster, "b", &[("a", true)]);
@@ -80,7 +80,7 @@ fn foreground_owner_goes_after_its_blocking_dependents() {
 }
 
 #[test]
-fn objects_that_own_each_other_in_a_circle_go_together() {
+fn ownership_cycle_is_deleted_together() {
     let mut cluster = cluster(0);
     put(&mut cluster, "a", &[]);
     put(&mut cluster, "b", &[("a", true)]);
@@ -127,7 +127,7 @@ fn object_with_one_owner_left_loses_only_the_other_reference() {
 }
 
 #[test]
-fn reference_to_an_object_that_never_was_counts_as_gone() {
+fn dangling_owner_reference_counts_as_deleted() {
     let mut cluster = cluster(0);
     let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "x", "uid": "no-such"}]);
     cluster.put(config_map("lost", &owners));
@@ -149,7 +149,7 @@ fn owner_in_another_namespace_does_not_count() {
 }
 
 #[test]
-fn circle_of_owners_can_be_deleted() {
+fn ownership_cycle_does_not_block_deletion() {
     let mut cluster = cluster(0);
     put(&mut cluster, "a", &[]);
     put(&mut cluster, "b", &[("a", false)]);
@@ -185,7 +185,7 @@ fn pods_of_a_removed_node_are_removed_and_replaced() {
 }
 
 #[test]
-fn pod_for_a_node_that_never_comes_is_removed_after_a_while() {
+fn pod_bound_to_missing_node_is_removed_after_grace_period() {
     let mut cluster = cluster(0);
     let mut early = objects::pod("early", "a", 10);
     early["spec"]["nodeName"] = json!("n9");
@@ -218,7 +218,7 @@ fn oldest_finished_pods_beyond_the_limit_are_removed() {
 }
 
 #[test]
-fn what_an_object_of_another_server_owns_is_left_alone() {
+fn dependents_of_aggregated_api_objects_are_kept() {
     let mut cluster = cluster(1);
     cluster.put(json!({
         "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.example.com"},

@@ -21,7 +21,7 @@ fn web(cluster: &mut Cluster, replicas: i32, affinity: Value) {
 }
 
 #[test]
-fn pods_that_shun_each_other_get_a_node_each_or_are_told_why_not() {
+fn anti_affine_pods_get_separate_nodes_or_report_failure() {
     let mut cluster = cluster(3);
     web(&mut cluster, 5, json!({"podAntiAffinity": {REQUIRED: [term("web", HOST)]}}));
     assert_eq!(cluster.hosts(), ["", "", "n1", "n2", "n3"]);
@@ -30,7 +30,7 @@ fn pods_that_shun_each_other_get_a_node_each_or_are_told_why_not() {
 }
 
 #[test]
-fn pod_keeps_those_away_that_it_shuns_in_the_namespaces_that_it_names() {
+fn existing_anti_affinity_applies_in_its_namespaces() {
     for (reach, node) in [
         (json!({}), "n1"),
         (json!({"namespaces": ["default"]}), ""),
@@ -50,7 +50,7 @@ fn pod_keeps_those_away_that_it_shuns_in_the_namespaces_that_it_names() {
 }
 
 #[test]
-fn pods_wait_for_the_one_that_they_need_and_join_its_rack() {
+fn pod_affinity_waits_for_target_and_joins_its_domain() {
     let mut cluster = cluster(4);
     for (node, rack) in [("n1", "a"), ("n2", "b"), ("n3", "b")] {
         cluster.patch(
@@ -67,14 +67,14 @@ fn pods_wait_for_the_one_that_they_need_and_join_its_rack() {
 }
 
 #[test]
-fn first_of_pods_that_need_each_other_goes_anywhere() {
+fn first_of_mutually_affine_pods_is_schedulable() {
     let mut cluster = cluster(3);
     web(&mut cluster, 4, json!({"podAffinity": {REQUIRED: [term("web", HOST)]}}));
     assert_eq!(cluster.hosts(), ["n1"; 4]);
 }
 
 #[test]
-fn preferences_for_company_outweigh_the_spreading_that_nobody_asked_for() {
+fn preferred_pod_affinity_outweighs_default_spreading() {
     for (kind, nodes) in
         [("podAffinity", ["n2", "n2", "n2"]), ("podAntiAffinity", ["n1", "n1", "n2"])]
     {

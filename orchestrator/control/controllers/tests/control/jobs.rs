@@ -17,14 +17,14 @@ fn running(spec: Value) -> (Cluster, ObjectKey) {
     (cluster, job)
 }
 
-/// Three indexes at once.
+/// Starts an Indexed Job with three parallel indexes.
 fn indexed(mut spec: Value) -> (Cluster, ObjectKey) {
     spec["completionMode"] = json!("Indexed");
     (spec["completions"], spec["parallelism"]) = (json!(3), json!(3));
     running(spec)
 }
 
-/// The first pods that run end with these codes, and so many seconds pass.
+/// Exits the first running pods with these codes, then advances by `seconds`.
 fn end(cluster: &mut Cluster, codes: &[i32], seconds: u64) {
     let pods = cluster.active();
     pods[..codes.len()].iter().zip(codes).for_each(|(pod, code)| cluster.exit(pod, *code));
@@ -46,7 +46,7 @@ fn on_code(code: i32, action: &str) -> Value {
 }
 
 #[test]
-fn job_counts_each_pod_once_whenever_the_leader_changes_and_pods_are_deleted() {
+fn job_counts_pods_once_despite_failover_and_deletion() {
     for calls in 0..14 {
         let (mut cluster, job) = running(json!({"completions": 3, "parallelism": 2}));
         for pod in cluster.active() {
@@ -65,7 +65,7 @@ fn job_counts_each_pod_once_whenever_the_leader_changes_and_pods_are_deleted() {
 }
 
 #[test]
-fn failures_are_tried_again_after_doubling_pauses_until_the_limit() {
+fn job_retries_with_exponential_backoff_up_to_limit() {
     let (mut cluster, job) = running(json!({"backoffLimit": 2}));
     for pause in [10, 20] {
         end(&mut cluster, &[1], pause - 2);
@@ -77,7 +77,7 @@ fn failures_are_tried_again_after_doubling_pauses_until_the_limit() {
 }
 
 #[test]
-fn restarts_in_place_count_against_the_limit_of_a_job() {
+fn container_restarts_count_towards_backoff_limit() {
     let mut pod = objects::pod_spec("image:1", 100);
     pod["restartPolicy"] = json!("OnFailure");
     for (restarts, outcome) in
@@ -95,7 +95,7 @@ fn restarts_in_place_count_against_the_limit_of_a_job() {
 }
 
 #[test]
-fn workers_of_a_queue_are_not_replaced_once_one_has_succeeded() {
+fn work_queue_pods_are_not_replaced_after_a_success() {
     let (mut cluster, job) = running(json!({"parallelism": 2}));
     end(&mut cluster, &[0], 1);
     assert_eq!(cluster.active().len(), 1);
@@ -104,7 +104,7 @@ fn workers_of_a_queue_are_not_replaced_once_one_has_succeeded() {
 }
 
 #[test]
-fn each_index_has_a_pod_that_knows_it() {
+fn indexed_job_exposes_index_to_each_pod() {
     let (mut cluster, job) = indexed(json!({}));
     assert_eq!(cluster.of_active("/spec/hostname"), ["sum-0", "sum-1", "sum-2"]);
     end(&mut cluster, &[0, 1, 0], 11);
@@ -115,7 +115,7 @@ fn each_index_has_a_pod_that_knows_it() {
 }
 
 #[test]
-fn indexes_have_tries_of_their_own_or_fail_by_a_rule() {
+fn index_fails_by_per_index_limit_or_fail_index_rule() {
     let (mut cluster, job) =
         indexed(json!({"backoffLimitPerIndex": 1, "podFailurePolicy": on_code(42, "FailIndex")}));
     let first = cluster.active().remove(0);
@@ -130,7 +130,7 @@ fn indexes_have_tries_of_their_own_or_fail_by_a_rule() {
 }
 
 #[test]
-fn policies_end_a_job_early() {
+fn failure_and_success_policies_finish_job_early() {
     let success = |rule: Value| json!({"successPolicy": {"rules": [rule]}});
     let cases: [(Value, &[i32], &str); 6] = [
         (json!({"podFailurePolicy": on_code(42, "FailJob")}), &[42], "Failed PodFailurePolicy 0/3"),
@@ -153,7 +153,7 @@ fn policies_end_a_job_early() {
 }
 
 #[test]
-fn evictions_cost_no_try_if_the_job_says_so() {
+fn pod_failure_policy_ignores_evictions() {
     let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]});
     let (mut cluster, job) =
         running(json!({"backoffLimit": 0, "podFailurePolicy": {"rules": [rule]}}));
@@ -170,7 +170,7 @@ fn evictions_cost_no_try_if_the_job_says_so() {
 }
 
 #[test]
-fn job_that_is_bound_to_a_node_which_evicts_it_pauses_between_its_tries() {
+fn job_pinned_to_evicting_node_backs_off() {
     let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]});
     for (spec, tries, end) in [
         (json!({"backoffLimit": 2}), [1, 2, 2, 3], "Failed BackoffLimitExceeded 0/3"),
@@ -201,7 +201,7 @@ fn job_completes_though_its_first_pod_is_on_a_dead_machine() {
 }
 
 #[test]
-fn suspended_job_loses_neither_tries_nor_time() {
+fn job_suspension_consumes_neither_retries_nor_deadline() {
     let (mut cluster, job) =
         running(json!({"activeDeadlineSeconds": 60, "ttlSecondsAfterFinished": 100}));
     cluster.respec(&job, json!({"suspend": true}));
@@ -217,7 +217,7 @@ fn suspended_job_loses_neither_tries_nor_time() {
 }
 
 #[test]
-fn deleted_job_holds_on_to_no_pod() {
+fn deleted_job_releases_pod_finalizers() {
     for (propagation, left) in
         [(Propagation::Background, 0), (Propagation::Foreground, 0), (Propagation::Orphan, 1)]
     {

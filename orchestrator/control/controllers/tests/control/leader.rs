@@ -1,4 +1,4 @@
-//! Who leads stands in a Lease.
+//! Tests for the leader Lease.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn held(cluster: &Cluster) -> (Value, Value) {
 }
 
 #[test]
-fn lease_says_who_leads_and_is_written_when_another_does() {
+fn leader_lease_is_written_on_leader_change() {
     let mut cluster = cluster(2);
     cluster.lead("n1");
     cluster.settle_for(LONG);
@@ -45,7 +45,7 @@ fn lease_says_who_leads_and_is_written_when_another_does() {
 }
 
 #[test]
-fn lease_is_restored_if_somebody_changes_it() {
+fn modified_leader_lease_is_restored() {
     let mut cluster = cluster(1);
     cluster.put(objects::namespace("kube-system"));
     cluster.lead("n1");

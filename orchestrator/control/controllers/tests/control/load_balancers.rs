@@ -1,4 +1,4 @@
-//! Addresses of pools: who gets which, who announces it, and what is left to a cloud.
+//! Load balancer tests: address allocation, announcer selection and coexistence with cloud load balancers.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn plain(cluster: &mut Cluster, name: &str) -> ObjectKey {
     balanced(cluster, name, json!({}), json!({}))
 }
 
-/// Its address, or why it has none.
+/// A Service's address, or the reason why it has none.
 fn has(cluster: &Cluster, service: &ObjectKey) -> String {
     let status = cluster.status(service);
     let address = status["loadBalancer"]["ingress"][0]["ip"].as_str();
@@ -64,7 +64,7 @@ fn announcers(cluster: &Cluster, address: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_address_is_given_once_stays_and_is_freed_for_who_waits() {
+fn address_is_exclusive_stable_and_reused_after_release() {
     let mut cluster = cluster();
     let own = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.201"}]}});
     cluster.patch(&node_key("n1"), Some("status"), own);
@@ -91,7 +91,7 @@ fn an_address_is_given_once_stays_and_is_freed_for_who_waits() {
 }
 
 #[test]
-fn services_that_come_at_once_get_different_addresses_in_whatever_order() {
+fn concurrent_services_get_distinct_addresses() {
     let mut cluster = cluster();
     let names = ["a", "b", "c", "d"];
     for name in names {
@@ -105,7 +105,7 @@ fn services_that_come_at_once_get_different_addresses_in_whatever_order() {
 }
 
 #[test]
-fn a_service_gets_what_it_names_if_it_may() {
+fn service_gets_requested_address_if_permitted() {
     let mut cluster = cluster();
     cluster.make_with(pool("dear", "192.0.2.10-192.0.2.11"), json!({"onRequest": true}));
     let theirs = json!({"namespaceSelector": {"matchLabels": {"team": "a"}}});
@@ -134,7 +134,7 @@ fn a_service_gets_what_it_names_if_it_may() {
 }
 
 #[test]
-fn an_address_moves_when_its_node_dies_is_drained_or_leaves_and_not_back() {
+fn announcement_fails_over_on_node_loss_or_drain_without_failback() {
     let mut cluster = cluster();
     cluster.lead("n1");
     plain(&mut cluster, "web");
@@ -159,7 +159,7 @@ fn an_address_moves_when_its_node_dies_is_drained_or_leaves_and_not_back() {
 }
 
 #[test]
-fn under_the_policy_local_an_address_follows_the_endpoints() {
+fn announcement_follows_endpoints_with_local_traffic_policy() {
     let mut cluster = cluster();
     balanced(&mut cluster, "web", json!({}), json!({"externalTrafficPolicy": "Local"}));
     assert_eq!(announcers(&cluster, "192.0.2.200"), NONE);
@@ -175,7 +175,7 @@ fn under_the_policy_local_an_address_follows_the_endpoints() {
 }
 
 #[test]
-fn all_nodes_with_a_session_tell_routers_and_the_api_has_its_own_address() {
+fn bgp_announces_from_all_peered_nodes_and_api_gets_an_address() {
     let mut cluster = cluster();
     let spec = json!({"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513});
     let router = cluster.make_with(own("BGPPeer", "router", spec), json!({}));
@@ -193,9 +193,9 @@ fn all_nodes_with_a_session_tell_routers_and_the_api_has_its_own_address() {
     assert_at_rest(&cluster);
 }
 
-/// What a cloud's service controller does, call by call.
+/// Replays the API calls of a cloud's service controller.
 #[test]
-fn a_service_that_a_cloud_serves_is_left_to_it() {
+fn cloud_managed_service_is_left_alone() {
     let mut cluster = crate::cluster(1);
     let web = plain(&mut cluster, "web");
     assert_eq!(cluster.status(&web), json!({"loadBalancer": {}}));

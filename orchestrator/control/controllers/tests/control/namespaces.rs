@@ -17,7 +17,7 @@ fn delete(cluster: &mut Cluster, key: ObjectKey) {
 }
 
 #[test]
-fn namespace_is_furnished_and_what_is_taken_comes_back() {
+fn namespace_defaults_are_created_and_restored() {
     let mut cluster = cluster(0);
     let account = ObjectKey::new(resources::SERVICE_ACCOUNTS, "default", "default");
     let ca = ObjectKey::new(resources::CONFIG_MAPS, "default", "kube-root-ca.crt");
@@ -32,7 +32,7 @@ fn namespace_is_furnished_and_what_is_taken_comes_back() {
 }
 
 #[test]
-fn deleted_namespace_loses_its_pods_first_and_then_everything() {
+fn namespace_deletion_removes_pods_first() {
     let mut cluster = cluster(1);
     cluster.put(objects::namespace("shop"));
     cluster.put(objects::within("shop", objects::deployment("web", 2, "image:1")));
@@ -54,7 +54,7 @@ fn deleted_namespace_loses_its_pods_first_and_then_everything() {
 }
 
 #[test]
-fn namespace_that_waits_for_a_finalizer_says_so() {
+fn terminating_namespace_reports_remaining_finalizers() {
     let mut cluster = cluster(1);
     cluster.put(objects::namespace("shop"));
     let mut stuck = objects::within("shop", objects::pod("stuck", "a", 10));

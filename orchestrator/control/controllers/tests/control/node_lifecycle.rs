@@ -1,4 +1,4 @@
-//! Nodes that die, return, are drained and removed.
+//! Node lifecycle tests: failure, recovery, drain and removal.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn taints(cluster: &Cluster, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn node_has_a_lease_as_long_as_it_is_there() {
+fn node_lease_lives_as_long_as_its_node() {
     let mut cluster = cluster(2);
     let key = |name: &str| ObjectKey::new(resources::LEASES, "kube-node-lease", name);
     assert!(cluster.api.get(&key("n1")).is_none(), "there is no namespace for it");
@@ -84,7 +84,7 @@ fn pods_on<'a>(cluster: &'a Cluster, node: &'a str) -> Vec<(ObjectKey, Pod)> {
     all.filter(|(_, pod)| pods::node_name(pod) == node).collect()
 }
 
-/// A node with at least one pod that is not the leader's.
+/// A non-leader node with at least one pod.
 fn busy(cluster: &Cluster) -> String {
     let names = ["n2", "n3", "n4", "n5"];
     let busy = names.into_iter().find(|name| !pods_on(cluster, name).is_empty());
@@ -133,7 +133,7 @@ fn pods_of_a_dead_node_are_replaced_within_five_seconds() {
 }
 
 #[test]
-fn dead_node_is_shown_as_kubernetes_shows_it() {
+fn dead_node_status_matches_kubernetes() {
     let mut cluster = led(3);
     cluster.silence("n3", true);
     cluster.settle_for(FIVE);
@@ -150,7 +150,7 @@ fn dead_node_is_shown_as_kubernetes_shows_it() {
 }
 
 #[test]
-fn machine_that_is_silent_is_not_said_to_be_ready() {
+fn unreachable_machine_is_not_reported_ready() {
     let mut cluster = led(3);
     cluster.put(json!({
         "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": "n3"}, "spec": {},
@@ -191,7 +191,7 @@ fn endpoints_of_a_dead_node_leave_the_service() {
 }
 
 #[test]
-fn node_that_returns_ends_its_old_pods_and_gets_new_ones() {
+fn recovered_node_terminates_old_pods_and_gets_new_ones() {
     let mut cluster = led(3);
     cluster.put(objects::deployment("web", 6, "image:1"));
     cluster.settle_for(FIVE);
@@ -213,7 +213,7 @@ fn node_that_returns_ends_its_old_pods_and_gets_new_ones() {
 }
 
 #[test]
-fn more_than_half_silent_at_once_loses_no_pod() {
+fn majority_outage_evicts_no_pods() {
     let mut cluster = led(5);
     cluster.put(objects::deployment("web", 10, "image:1"));
     cluster.settle_for(FIVE);
@@ -236,7 +236,7 @@ fn more_than_half_silent_at_once_loses_no_pod() {
 }
 
 #[test]
-fn new_leader_sends_nothing_to_a_node_that_the_last_one_found_dead() {
+fn new_leader_does_not_schedule_to_known_dead_node() {
     let mut cluster = led(3);
     cluster.silence("n3", true);
     cluster.settle_for(FIVE);
@@ -249,7 +249,7 @@ fn new_leader_sends_nothing_to_a_node_that_the_last_one_found_dead() {
 }
 
 #[test]
-fn clocks_that_are_set_evict_nobody() {
+fn clock_jumps_evict_no_pods() {
     let mut cluster = led(3);
     cluster.put(tolerating(Some(300)));
     cluster.put(objects::deployment("web", 6, "image:1"));
@@ -277,7 +277,7 @@ fn clocks_that_are_set_evict_nobody() {
 }
 
 #[test]
-fn pod_that_tolerates_silence_stays_and_is_not_ready_meanwhile() {
+fn pod_tolerating_unreachable_stays_but_is_not_ready() {
     let mut cluster = led(3);
     cluster.put(tolerating(None));
     cluster.settle_for(FIVE);
@@ -291,7 +291,7 @@ fn pod_that_tolerates_silence_stays_and_is_not_ready_meanwhile() {
 }
 
 #[test]
-fn pod_that_came_to_a_tainted_node_knowingly_gets_its_time() {
+fn pod_placed_on_tainted_node_gets_full_toleration_time() {
     let mut cluster = led(3);
     let taint = json!({"key": "maintenance", "effect": "NoExecute"});
     cluster.patch(&node_key("n2"), None, json!({"spec": {"taints": [taint]}}));
@@ -309,7 +309,7 @@ fn pod_that_came_to_a_tainted_node_knowingly_gets_its_time() {
 }
 
 #[test]
-fn pod_stays_when_the_taint_is_taken_back_in_time() {
+fn pod_stays_when_taint_is_removed_in_time() {
     let mut cluster = led(3);
     let mut pod = tolerating(None);
     pod["spec"]["tolerations"] = json!([
@@ -326,7 +326,7 @@ fn pod_stays_when_the_taint_is_taken_back_in_time() {
 }
 
 #[test]
-fn node_says_itself_that_it_is_not_ready_and_keeps_its_pods_for_a_while() {
+fn not_ready_node_keeps_its_pods_for_a_grace_period() {
     let mut cluster = led(3);
     cluster.put(objects::deployment("web", 6, "image:1"));
     cluster.settle_for(FIVE);
@@ -343,7 +343,7 @@ fn node_says_itself_that_it_is_not_ready_and_keeps_its_pods_for_a_while() {
 }
 
 #[test]
-fn cordoned_node_and_one_under_pressure_have_taints_and_get_no_pods() {
+fn cordon_and_pressure_taint_node_and_block_scheduling() {
     let mut cluster = led(3);
     cluster.patch(&node_key("n2"), None, json!({"spec": {"unschedulable": true}}));
     let conditions =
@@ -380,7 +380,7 @@ fn pods_of_a_removed_node_are_removed() {
 }
 
 #[test]
-fn rollout_during_a_death_keeps_its_surge() {
+fn rollout_respects_surge_during_node_failure() {
     for delay in (0..6_000).step_by(400) {
         let mut cluster = led(4);
         cluster.put(objects::deployment("web", 8, "image:1"));
@@ -401,9 +401,9 @@ fn rollout_during_a_death_keeps_its_surge() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Whatever falls silent and returns when, under whichever leader: no promise is broken, and in the end all replicas serve.
+    /// Under random node outages and leader changes, no invariant is violated and all replicas eventually become ready.
     #[test]
-    fn storms_pass(deeds in prop::collection::vec((1..6_usize, 0..6_000_u64, 0..12_u8), 1..40)) {
+    fn cluster_recovers_from_random_node_outages(deeds in prop::collection::vec((1..6_usize, 0..6_000_u64, 0..12_u8), 1..40)) {
         let mut cluster = led(5);
         cluster.put(objects::service("web", "web"));
         cluster.put(objects::deployment("web", 7, "image:1"));
@@ -431,7 +431,7 @@ proptest! {
             prop_assert_eq!(cluster.broken(), []);
         }
         silent.iter().for_each(|name| cluster.silence(name, false));
-        // Five minutes later pods are spread again, one after the other.
+        // After five minutes the pods are rebalanced, one at a time.
         cluster.settle_for(Duration::from_secs(450));
         assert_at_rest(&cluster);
         prop_assert_eq!((serving(&cluster), cluster.api.typed::<Pod>().len()), (7, 7));
@@ -483,7 +483,7 @@ fn paused_node_loses_its_endpoints_and_keeps_its_pods() {
 }
 
 #[test]
-fn eviction_waits_for_the_delay_unless_the_pod_has_its_own_toleration() {
+fn eviction_delay_applies_unless_pod_has_own_toleration() {
     let mut cluster = with_eviction_delay();
     cluster.put(tolerating(Some(10)));
     cluster.settle_for(FIVE);

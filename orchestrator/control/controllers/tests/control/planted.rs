@@ -1,4 +1,4 @@
-//! Each planted bug breaks a promise that the checks find.
+//! Mutation tests: the invariant checks detect each injected bug.
 
 use podium_controllers::planted_bugs::{Bug, plant};
 use podium_types::{Propagation, Step};
@@ -35,7 +35,7 @@ fn broken_by(bug: Bug) -> Vec<Invariant> {
     cluster.put(objects::pod("next1", "next", 1500));
     cluster.put(objects::pod("next2", "next", 1500));
     for _ in 0..500 {
-        // The nodes do nothing, and a bug may well go on for ever.
+        // The nodes are idle, and an injected bug may never converge.
         cluster.advance();
     }
     plant(None);
@@ -68,7 +68,7 @@ fn forgotten_terminating_pod_is_found() {
 
 #[test]
 fn nothing_is_found_without_a_bug() {
-    // The same story with a mistake that it does not touch.
+    // The control case, with no bug injected.
     plant(None);
     let mut cluster = cluster(2);
     cluster.put(objects::deployment("web", 3, "image:1"));

@@ -1,4 +1,4 @@
-//! What nodes are told of each other's pods, for NetworkPolicies.
+//! Tests for PodRosters, which give nodes the pod identities needed for NetworkPolicies.
 
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Propagation};
@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::objects::{self, pod_key};
 use crate::{assert_at_rest, cluster};
 
-/// Of the pods on the only node; the gateway is left out.
+/// The roster identities of the only node, excluding the gateway.
 fn told(cluster: &Cluster) -> Option<Vec<Value>> {
     let roster = cluster.api.get(&ObjectKey::new(resources::POD_ROSTERS, "", "n1"))?;
     let all = roster["identities"].as_array().cloned().unwrap_or_default();
@@ -22,7 +22,7 @@ fn has_address(cluster: &mut Cluster, address: &str) {
 }
 
 #[test]
-fn rosters_are_there_while_policies_are_and_tell_what_those_ask_of_a_nodes_own_addresses() {
+fn rosters_exist_with_policies_and_list_only_node_addresses() {
     let mut cluster = cluster(0);
     let mut node = objects::node("n1", 2000, 20);
     node["spec"] = json!({"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24"]});

@@ -32,7 +32,7 @@ fn ask(cluster: &mut Cluster, name: &str, class: &str, milli_cpu: u32) {
 }
 
 #[test]
-fn least_important_pod_makes_room_and_both_are_told() {
+fn lowest_priority_pod_is_preempted_with_events_on_both() {
     let mut cluster = full();
     let victim = objects::pod_key("default", "a");
     cluster.patch(&victim, None, json!({"metadata": {"finalizers": ["example.com/look"]}}));
@@ -49,7 +49,7 @@ fn least_important_pod_makes_room_and_both_are_told() {
 }
 
 #[test]
-fn room_that_is_made_is_kept_from_lesser_pods() {
+fn preempted_capacity_is_reserved_for_preemptor() {
     let mut cluster = full();
     ask(&mut cluster, "urgent", "high", 2000);
     cluster.put(objects::replica_set("web", 2));
@@ -61,7 +61,7 @@ fn room_that_is_made_is_kept_from_lesser_pods() {
 }
 
 #[test]
-fn nobody_is_evicted_in_vain_or_for_an_equal() {
+fn preemption_skips_futile_and_equal_priority_evictions() {
     let mut cluster = full();
     for (class, milli_cpu) in [("low", 1000), ("middle", 2000), ("high", 3000), ("polite", 1000)] {
         ask(&mut cluster, class, class, milli_cpu);
@@ -71,7 +71,7 @@ fn nobody_is_evicted_in_vain_or_for_an_equal() {
 }
 
 #[test]
-fn preemption_waits_for_a_budget() {
+fn preemption_respects_disruption_budget() {
     let mut cluster = full();
     let budget = json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "a", "namespace": "default"},

@@ -1,4 +1,4 @@
-//! Claims find their volumes, keep them, and leave them.
+//! Tests for PVC binding, protection and reclaiming.
 
 use podium_types::kind::resources::{
     PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES,
@@ -15,7 +15,7 @@ use crate::support::storage::{
 use crate::{assert_at_rest, cluster};
 
 #[test]
-fn a_claim_gets_the_smallest_free_volume_that_will_do() {
+fn pvc_binds_smallest_matching_pv() {
     let mut cluster = cluster(0);
     let attributes = |name: &str, size| (volume(name, "a", size), json!({}));
     let mut labelled = volume("labelled", "a", "9Gi");
@@ -56,7 +56,7 @@ fn a_claim_gets_the_smallest_free_volume_that_will_do() {
 }
 
 #[test]
-fn claims_that_come_at_once_get_a_volume_each() {
+fn concurrent_pvcs_bind_distinct_pvs() {
     let mut cluster = cluster(0);
     (0..8).for_each(|index| cluster.put(claim(&format!("c{index}"), "", "1Gi")));
     (0..6).for_each(|index| cluster.put(volume(&format!("v{index}"), "", "1Gi")));
@@ -73,7 +73,7 @@ fn claims_that_come_at_once_get_a_volume_each() {
 }
 
 #[test]
-fn a_claim_gets_the_default_class_when_one_comes_and_a_volume_from_its_provisioner() {
+fn pvc_gets_default_class_retroactively_and_is_provisioned() {
     let mut cluster = cluster(0);
     cluster.make_with(claim("data", "", "1Gi"), json!({"storageClassName": null}));
     cluster.put(claim("classless", "", "5Gi"));
@@ -92,7 +92,7 @@ fn a_claim_gets_the_default_class_when_one_comes_and_a_volume_from_its_provision
 }
 
 #[test]
-fn a_volume_that_has_had_a_claim_is_given_to_no_other() {
+fn released_pv_is_not_rebound() {
     let mut cluster = cluster(0);
     cluster.put(volume("v", "", "1Gi"));
     let folder =
@@ -118,7 +118,7 @@ fn a_volume_that_has_had_a_claim_is_given_to_no_other() {
 }
 
 #[test]
-fn a_claim_whose_volume_is_torn_away_is_lost_until_it_is_back() {
+fn pvc_is_lost_until_its_pv_is_recreated() {
     let mut cluster = cluster(0);
     cluster.put(volume("v", "", "1Gi"));
     cluster.put(claim("data", "", "1Gi"));
@@ -137,7 +137,7 @@ fn a_claim_whose_volume_is_torn_away_is_lost_until_it_is_back() {
 }
 
 #[test]
-fn what_is_deleted_stays_while_it_is_in_use() {
+fn storage_objects_in_use_are_protected_from_deletion() {
     let mut cluster = cluster(1);
     let tuning = of_storage(
         "VolumeAttributesClass",
@@ -167,7 +167,7 @@ fn what_is_deleted_stays_while_it_is_in_use() {
 }
 
 #[test]
-fn an_ephemeral_volume_has_a_claim_of_its_own_for_as_long_as_its_pod() {
+fn ephemeral_volume_pvc_lives_as_long_as_its_pod() {
     let mut cluster = cluster(1);
     cluster.put(volume("v", "", "1Gi"));
     cluster.put(claim("thief-scratch", "none", "1Gi"));
@@ -195,7 +195,7 @@ fn database(policy: Value) -> (Cluster, podium_types::ObjectKey) {
 }
 
 #[test]
-fn a_stateful_pod_finds_the_claim_of_its_name_again() {
+fn recreated_stateful_pod_reuses_its_pvc() {
     let (mut cluster, _) = database(json!({}));
     cluster.delete_pod("db-1");
     cluster.settle();
@@ -210,7 +210,7 @@ fn a_stateful_pod_finds_the_claim_of_its_name_again() {
 }
 
 #[test]
-fn claims_go_with_their_pods_and_their_set_as_the_policy_says() {
+fn stateful_set_pvcs_follow_retention_policy() {
     for (scaled, deleted, left) in [
         ("Retain", "Retain", [2, 2]),
         ("Delete", "Retain", [1, 1]),
@@ -231,7 +231,7 @@ fn claims_go_with_their_pods_and_their_set_as_the_policy_says() {
 }
 
 #[test]
-fn a_policy_that_is_taken_back_keeps_the_claims_of_pods_that_have_left() {
+fn reverted_retention_policy_keeps_pvcs_of_removed_pods() {
     let (mut cluster, set) = database(json!({"whenDeleted": "Delete"}));
     for change in [
         json!({"replicas": 1}),
@@ -246,7 +246,7 @@ fn a_policy_that_is_taken_back_keeps_the_claims_of_pods_that_have_left() {
 }
 
 #[test]
-fn a_namespace_takes_its_claims_along_and_leaves_their_volumes() {
+fn namespace_deletion_removes_pvcs_and_keeps_pvs() {
     let mut cluster = cluster(1);
     cluster.put(objects::namespace("shop"));
     cluster.put(volume("v", "", "1Gi"));

@@ -10,7 +10,7 @@ use crate::support::invariants::Invariant;
 use crate::support::objects::{self, deployment_key, node_key, pod_key};
 use crate::{assert_at_rest, cluster};
 
-/// What users and machines may do to a cluster at any moment.
+/// A random user or node action.
 #[derive(Debug, Clone)]
 enum Operation {
     Turn(usize),
@@ -49,7 +49,7 @@ fn delete(
     propagation: Propagation,
 ) {
     let uid = cluster.api.uid(&key);
-    // What is not there cannot be deleted; that is no failure of the test.
+    // The object may not exist, which is not a test failure.
     let _ = cluster.call(Step::Delete { key, uid, grace_seconds, propagation });
 }
 
@@ -58,8 +58,8 @@ fn some_pod(cluster: &Cluster, which: usize) -> Option<ObjectKey> {
     pods.get(which % pods.len().max(1)).map(|(key, _)| key.clone())
 }
 
-/// Each of the same size. A machine that comes back smaller under its name may get a pod that was placed on the larger one; its
-/// agent then refuses it (`OutOfcpu`), as no scheduler can know in time.
+/// All nodes have the same size. A node that returns smaller under the same name could get a pod sized for the old one, which its agent
+/// rejects (`OutOfcpu`); no scheduler can prevent that race.
 fn machine(number: u8) -> serde_json::Value {
     objects::node(&format!("n{number}"), 1000, 5)
 }
@@ -115,13 +115,13 @@ fn act(cluster: &mut Cluster, deed: Operation) {
 }
 
 proptest! {
-    // One seed, so that a failure is everybody's.
+    // A fixed seed makes failures reproducible.
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// Whatever happens, in whatever order: no pod bound twice, no node overfull, no object taken from its owner; and once it
-    /// stops, everything comes to rest, and a fresh look at every object finds nothing to do.
+    /// Under any sequence of actions, no pod is bound twice, no node is overcommitted and no object is taken from its owner. Afterwards the
+    /// cluster converges, and a full resync finds nothing to do.
     #[test]
-    fn cluster_keeps_its_promises_and_comes_to_rest(deeds in prop::collection::vec(deed(), 1..250)) {
+    fn cluster_keeps_invariants_and_converges(deeds in prop::collection::vec(deed(), 1..250)) {
         let mut cluster = cluster(0);
         cluster.put(machine(1));
         cluster.put(machine(2));
@@ -129,7 +129,7 @@ proptest! {
         for deed in deeds {
             act(&mut cluster, deed);
             let broken: Vec<_> = cluster.broken().iter().filter(|promise| {
-                // Users change sizes here, so the surge is another test's.
+                // Users rescale here, so another test checks the surge limit.
                 !matches!(promise, Invariant::WithinSurge(_))
             }).collect();
             prop_assert!(broken.is_empty(), "{:?}", broken);

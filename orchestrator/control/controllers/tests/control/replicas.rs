@@ -32,7 +32,7 @@ fn delete(cluster: &mut Cluster, key: &ObjectKey, grace_seconds: Option<i64>) {
 }
 
 #[test]
-fn set_has_as_many_pods_as_it_says_and_reports_them() {
+fn replica_set_creates_and_reports_desired_pods() {
     let mut cluster = cluster(2);
     cluster.put(objects::replica_set("web", 3));
     cluster.settle();
@@ -79,7 +79,7 @@ fn terminating_pod_is_replaced_before_it_is_gone() {
 }
 
 #[test]
-fn unready_pods_go_first_when_there_are_too_many() {
+fn scale_down_deletes_unready_pods_first() {
     let mut cluster = cluster(2);
     cluster.put(objects::replica_set("web", 4));
     cluster.settle();
@@ -94,7 +94,7 @@ fn unready_pods_go_first_when_there_are_too_many() {
 }
 
 #[test]
-fn cheapest_pod_goes_first_and_crowded_nodes_give_first() {
+fn scale_down_prefers_low_deletion_cost_and_crowded_nodes() {
     let mut cluster = cluster(2);
     cluster.put(objects::replica_set("web", 4));
     cluster.settle();
@@ -112,7 +112,7 @@ fn cheapest_pod_goes_first_and_crowded_nodes_give_first() {
 }
 
 #[test]
-fn free_pod_that_is_selected_is_adopted() {
+fn matching_orphan_pod_is_adopted() {
     let mut cluster = cluster(1);
     cluster.put(objects::pod("stray", "web", 100));
     cluster.settle();
@@ -171,11 +171,11 @@ fn pod_counts_as_available_only_after_min_ready_seconds() {
 }
 
 #[test]
-fn refused_pod_is_reported_and_tried_again() {
+fn rejected_pod_creation_is_reported_and_retried() {
     let mut cluster = cluster(1);
     cluster.put(objects::namespace("shop"));
     cluster.put(objects::within("shop", objects::replica_set("web", 1)));
-    // The namespace starts to go before the controller has seen the set.
+    // The namespace starts terminating before the controller sees the ReplicaSet.
     delete(&mut cluster, &objects::namespace_key("shop"), None);
     cluster.settle();
     assert_eq!(cluster.api.typed::<ReplicaSet>(), []);
@@ -183,13 +183,13 @@ fn refused_pod_is_reported_and_tried_again() {
 }
 
 #[test]
-fn numbers_on_the_move_are_written_seldom_and_the_last_ones_at_once() {
+fn status_updates_are_batched_but_final_one_is_immediate() {
     let mut cluster = cluster(3);
     cluster.put(objects::replica_set("web", 50));
     let version = |cluster: &Cluster| set(cluster, "web").metadata.resource_version;
     let mut versions = std::collections::BTreeSet::new();
     let (mut turns, mut complete) = (0, None);
-    // A turn takes a millisecond, and few things happen in one.
+    // Each turn takes a millisecond and does little.
     while set(&cluster, "web").status.and_then(|status| status.available_replicas) != Some(50) {
         cluster.turn(turns * 7 % 4096);
         versions.insert(version(&cluster));
@@ -231,7 +231,7 @@ fn replication_controller_adopts_scales_and_releases() {
 }
 
 #[test]
-fn replication_controller_goes_with_its_pods_after_them_or_without_them() {
+fn replication_controller_deletion_follows_propagation_policy() {
     for (propagation, waits, left) in [
         (Propagation::Background, false, 0),
         (Propagation::Foreground, true, 0),
@@ -249,7 +249,7 @@ fn replication_controller_goes_with_its_pods_after_them_or_without_them() {
 }
 
 #[test]
-fn replication_controller_is_charged_and_says_while_a_quota_refuses_its_pods() {
+fn replication_controller_uses_quota_and_reports_rejection() {
     let mut cluster = cluster(1);
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q", "namespace": "default"}});
     let quota =
@@ -264,7 +264,7 @@ fn replication_controller_is_charged_and_says_while_a_quota_refuses_its_pods() {
 }
 
 #[test]
-fn pod_with_a_second_owner_outlives_the_one_that_waits_for_it() {
+fn pod_with_second_owner_survives_foreground_deletion() {
     let mut cluster = cluster(1);
     let controller = replication_controller(&mut cluster, 2);
     cluster.put(objects::replica_set("other", 0));

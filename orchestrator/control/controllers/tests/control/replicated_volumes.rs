@@ -1,4 +1,5 @@
-//! The leader and the nodes' keepers together. `n1` leads, takes no pods and has no room, unless a test says otherwise.
+//! Replicated volume tests with both the controllers and the node-side reconcilers. By default `n1` is the leader, runs no pods and has no
+//! free space.
 
 use podium_controllers::volume_snapshot::{CLASSES, SNAPSHOTS};
 use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PODS, REPLICATED_VOLUMES};
@@ -17,7 +18,7 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// Machines from `n2` on, in these zones. The class `two` waits 30 s for a machine.
+/// Creates machines `n2`… in these zones. The class `two` rebuilds replicas after 30 s.
 fn machines(zones: &[&str]) -> ReplicatedCluster {
     let mut cluster = cluster(1);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -34,7 +35,7 @@ fn machines(zones: &[&str]) -> ReplicatedCluster {
     world
 }
 
-/// And a StatefulSet whose one pod runs.
+/// Creates the machines and a StatefulSet with one running pod.
 fn with_database(zones: &[&str]) -> ReplicatedCluster {
     let mut world = machines(zones);
     let template = json!({"metadata": {"name": "data"}, "spec": claim_spec("two", "1Gi")});
@@ -64,7 +65,7 @@ impl ReplicatedCluster {
         self.cluster.put(of_storage("StorageClass", name, class));
     }
 
-    /// Of the class `now`. Each has been opened, to be grown: until then a blank copy is in sync as it is.
+    /// Creates three PVCs of class `now` and opens each by expanding it. Before first use, a blank replica is trivially in sync.
     fn three_used_claims(&mut self) -> [&'static str; 3] {
         let names = ["a", "b", "c"];
         names.iter().for_each(|name| self.cluster.put(claim(name, "now", "1Gi")));
@@ -83,7 +84,7 @@ impl ReplicatedCluster {
         its.next().map(|(_, it)| (**it).clone()).unwrap_or_default()
     }
 
-    /// The nodes of the copies that count.
+    /// The nodes of the volume's member replicas.
     fn copies(&self, claim: &str) -> Vec<String> {
         let mut nodes: Vec<_> =
             self.volume(claim).spec.members().map(|it| it.node_name.clone()).collect();
@@ -110,7 +111,7 @@ impl ReplicatedCluster {
 }
 
 #[test]
-fn copies_lie_in_different_zones_and_go_with_their_claim() {
+fn replicas_span_zones_and_are_deleted_with_pvc() {
     let mut world = with_database(&["a", "a", "b"]);
     assert_eq!(world.copies(DATA), ["n2", "n4"]);
     assert_at_rest(&world.cluster);
@@ -123,11 +124,11 @@ fn copies_lie_in_different_zones_and_go_with_their_claim() {
 }
 
 #[test]
-fn a_class_that_cannot_be_served_says_why() {
+fn unsatisfiable_storage_class_reports_reason() {
     let mut world = machines(&["", ""]);
     for (class, parameters, why) in [
         ("three", json!({"copies": "3"}), "3 copies need as many machines"),
-        ("four", json!({"copies": "4"}), "parameters.copies is 2 or 3"),
+        ("four", json!({"copies": "4"}), "parameters.copies must be 2 or 3"),
         ("none", json!({"minInSyncCopies": "0"}), "minInSyncCopies must be between 1 and"),
         ("more", json!({"copies": "3", "minInSyncCopies": "4"}), "and parameters.copies (3)"),
         ("odd", json!({"colour": "red"}), "has no parameter"),
@@ -142,7 +143,7 @@ fn a_class_that_cannot_be_served_says_why() {
 }
 
 #[test]
-fn a_machine_that_refuses_its_copy_is_passed_over() {
+fn machine_that_rejects_replica_is_skipped() {
     let mut world = machines(&["", "", ""]);
     world.broken.insert("n3".to_owned());
     world.cluster.put(claim("data", "two", "1Gi"));
@@ -152,7 +153,7 @@ fn a_machine_that_refuses_its_copy_is_passed_over() {
 }
 
 #[test]
-fn a_lost_machines_pod_opens_its_volume_elsewhere_within_10_seconds_and_not_within_6() {
+fn volume_fails_over_6_to_10_seconds_after_node_loss() {
     let mut world = with_database(&["", "", ""]);
     let first = world.cluster.pod("db-0")["metadata"]["uid"].clone();
     world.switch("n2", false);
@@ -161,7 +162,7 @@ fn a_lost_machines_pod_opens_its_volume_elsewhere_within_10_seconds_and_not_with
     world.until(2, |it| it.mounted() == ["n3"]);
     assert_eq!(world.cluster.names(&PODS), ["db-0"]);
     assert!(world.conditions(DATA).contains("VolumeDegraded"), "{}", world.conditions(DATA));
-    // It is back in time, and only catches up.
+    // The machine returns in time and only resyncs.
     world.switch("n2", true);
     world.until(15, |it| it.is_whole(DATA) && it.conditions(DATA).is_empty());
     assert_eq!(
@@ -172,7 +173,7 @@ fn a_lost_machines_pod_opens_its_volume_elsewhere_within_10_seconds_and_not_with
 }
 
 #[test]
-fn a_pod_that_has_another_volume_too_stays_with_its_lost_machine() {
+fn pod_with_unreplicated_volume_does_not_fail_over() {
     let mut world = machines(&["", "", ""]);
     let mut plain = volume("plain", "", "1Gi");
     plain["spec"]["nodeAffinity"] = only_on("n2");
@@ -189,7 +190,7 @@ fn a_pod_that_has_another_volume_too_stays_with_its_lost_machine() {
 }
 
 #[test]
-fn a_copy_that_stays_away_is_rebuilt_before_it_is_given_up() {
+fn unavailable_replica_is_rebuilt_before_removal() {
     let mut world = with_database(&["", "", ""]);
     world.switch("n3", false);
     world.is_slow = true;
@@ -205,7 +206,7 @@ fn a_copy_that_stays_away_is_rebuilt_before_it_is_given_up() {
 }
 
 #[test]
-fn a_stale_copy_is_not_opened_until_the_loss_is_accepted() {
+fn stale_replica_is_not_opened_until_loss_is_accepted() {
     let mut world = with_database(&["", "", "", ""]);
     world.switch("n3", false);
     world.until(10, |it| it.volume(DATA).in_sync().count() == 1);
@@ -224,7 +225,7 @@ fn a_stale_copy_is_not_opened_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn a_loss_that_was_accepted_and_not_taken_is_forgotten_when_the_volume_is_back() {
+fn unused_accepted_loss_is_cleared_on_recovery() {
     let mut world = with_database(&["", ""]);
     let volume = world.volume(DATA);
     let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
@@ -234,7 +235,7 @@ fn a_loss_that_was_accepted_and_not_taken_is_forgotten_when_the_volume_is_back()
 }
 
 #[test]
-fn a_copy_goes_where_the_pod_has_to_run_and_leaves_a_machine_that_stays_drained() {
+fn replica_follows_pod_and_leaves_drained_machine() {
     let mut world = with_database(&["", "", "", ""]);
     for node in ["n2", "n3"] {
         world.cluster.respec(&node_key(node), json!({"unschedulable": true}));
@@ -247,7 +248,7 @@ fn a_copy_goes_where_the_pod_has_to_run_and_leaves_a_machine_that_stays_drained(
 }
 
 #[test]
-fn a_new_machine_gets_its_share_one_copy_at_a_time() {
+fn replicas_rebalance_to_new_machine_one_at_a_time() {
     let mut world = machines(&["", ""]);
     world.class("now", &json!({}));
     let names = world.three_used_claims();
@@ -264,7 +265,7 @@ fn a_new_machine_gets_its_share_one_copy_at_a_time() {
 }
 
 #[test]
-fn a_machine_fills_two_copies_at_a_time() {
+fn machine_rebuilds_at_most_two_replicas_at_once() {
     let mut world = machines(&["", ""]);
     world.class("now", &json!({"rebuildAfterSeconds": "1"}));
     let names = world.three_used_claims();
@@ -279,7 +280,7 @@ fn a_machine_fills_two_copies_at_a_time() {
 }
 
 #[test]
-fn an_upgrade_waits_until_the_other_copy_has_caught_up() {
+fn upgrade_waits_for_replica_resync() {
     let mut world = with_database(&["", "", ""]);
     world.switch("n3", false);
     world.until(10, |it| it.volume(DATA).in_sync().count() == 1);
@@ -300,7 +301,7 @@ fn an_upgrade_waits_until_the_other_copy_has_caught_up() {
 }
 
 #[test]
-fn it_grows_as_far_as_all_its_machines_have_room() {
+fn expansion_requires_space_on_all_replicas() {
     let mut world = with_database(&["", ""]);
     let ask = |world: &mut ReplicatedCluster, size| {
         world
@@ -308,14 +309,14 @@ fn it_grows_as_far_as_all_its_machines_have_room() {
             .respec(&claim_key(DATA), json!({"resources": {"requests": {"storage": size}}}));
     };
     ask(&mut world, "20Gi");
-    world.until(5, |it| it.conditions(DATA).contains("there is no room for 19Gi more"));
+    world.until(5, |it| it.conditions(DATA).contains("not enough free space to grow by 19Gi"));
     ask(&mut world, "2Gi");
     world.until(10, |it| it.cluster.status(&claim_key(DATA))["capacity"]["storage"] == "2Gi");
     assert_eq!((world.volume(DATA).status.bytes, world.conditions(DATA).as_str()), (2 * GIB, ""));
 }
 
 #[test]
-fn a_snapshot_is_of_the_idle_copy_and_restores_and_clones_are_replicated() {
+fn snapshot_uses_secondary_and_clones_are_replicated() {
     let mut world = machines(&["", "", ""]);
     with_kinds_of_snapshots(&mut world.cluster);
     let metadata = json!({"name": "two", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
@@ -341,7 +342,7 @@ fn a_snapshot_is_of_the_idle_copy_and_restores_and_clones_are_replicated() {
 }
 
 #[test]
-fn class_minimum_blocks_a_degraded_volume_until_the_annotation_lowers_it() {
+fn min_in_sync_blocks_degraded_volume_until_lowered() {
     let mut world = machines(&["", ""]);
     world.class("strict", &json!({"minInSyncCopies": "2"}));
     world.cluster.put(claim("data", "strict", "1Gi"));

@@ -4,7 +4,7 @@ use crate::cluster;
 use crate::support::objects;
 
 #[test]
-fn pod_that_is_resized_takes_the_larger_size_unless_it_can_never_have_it() {
+fn resizing_pod_reserves_larger_size_unless_infeasible() {
     for (asks, has, reason, fits) in [
         (500, "1500m", "", false),
         (500, "500m", "", true),

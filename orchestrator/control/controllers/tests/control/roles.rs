@@ -1,4 +1,4 @@
-//! Aggregated roles have the rules of those that they choose, through others too.
+//! Tests for ClusterRole aggregation, including nested aggregation.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -30,7 +30,7 @@ fn rules(cluster: &Cluster, name: &str) -> Value {
 }
 
 #[test]
-fn a_role_follows_those_that_it_is_made_of() {
+fn aggregated_role_tracks_its_source_roles() {
     let mut cluster = cluster(1);
     let read = |resource: &str| json!({"verbs": ["get"], "apiGroups": ["acme.com"], "resources": [resource]});
     cluster.put(whole("reader", "writer"));

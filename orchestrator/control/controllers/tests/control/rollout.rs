@@ -135,7 +135,7 @@ fn new_template_replaces_all_pods_and_keeps_the_old_set() {
 }
 
 #[test]
-fn undo_takes_the_old_set_back_as_a_new_revision() {
+fn undo_reuses_old_replica_set_as_new_revision() {
     let mut cluster = rolled_out(2, 1, 0);
     set_image(&mut cluster, "image:2");
     cluster.settle();
@@ -180,7 +180,7 @@ fn recreate_starts_nothing_before_the_last_old_pod_is_gone() {
 }
 
 #[test]
-fn recreate_starts_nothing_while_an_old_set_still_asks_for_pods() {
+fn recreate_waits_until_old_replica_set_is_scaled_to_zero() {
     for start in 0..8 {
         let mut cluster = cluster(2);
         let mut web = objects::deployment("web", 3, "image:1");
@@ -188,7 +188,7 @@ fn recreate_starts_nothing_while_an_old_set_still_asks_for_pods() {
         cluster.put(web);
         cluster.settle();
         set_image(&mut cluster, "image:2");
-        // Nobody is left, and the old set would make up for them.
+        // Delete all pods, which the old ReplicaSet would replace.
         for (key, pod) in cluster.api.typed::<Pod>() {
             let uid = pod.metadata.uid.unwrap_or_default();
             let propagation = Propagation::Background;
@@ -196,7 +196,7 @@ fn recreate_starts_nothing_while_an_old_set_still_asks_for_pods() {
                 .call(Step::Delete { key, uid, grace_seconds: Some(0), propagation })
                 .expect("deleted");
         }
-        // So many of what happened are seen at once: all of it, too.
+        // Vary how many events are delivered in one batch, up to all of them.
         cluster.turn(8 * start);
         for choice in 0..500 {
             cluster.turn(choice * 7 % 64);
@@ -210,7 +210,7 @@ fn recreate_starts_nothing_while_an_old_set_still_asks_for_pods() {
 }
 
 #[test]
-fn rollout_that_cannot_start_stops_at_its_bounds_and_times_out() {
+fn stuck_rollout_stays_within_limits_and_times_out() {
     let mut cluster = rolled_out(4, 1, 1);
     let spec = objects::pod_spec("image:2", 5000);
     cluster.patch(
@@ -226,7 +226,7 @@ fn rollout_that_cannot_start_stops_at_its_bounds_and_times_out() {
     assert_eq!(progressing.status.as_deref(), Some("False"));
     assert_eq!(progressing.reason.as_deref(), Some("ProgressDeadlineExceeded"));
     assert_at_rest(&cluster);
-    // Going back is possible and heals it.
+    // A rollback recovers the Deployment.
     let spec = objects::pod_spec("image:1", 100);
     cluster.patch(&web(), None, json!({"spec": {"template": {"spec": spec}}}));
     cluster.settle();
@@ -255,7 +255,7 @@ fn paused_deployment_scales_but_does_not_roll() {
 }
 
 #[test]
-fn scaling_in_the_middle_of_a_rollout_is_shared_out() {
+fn scaling_during_rollout_is_proportional() {
     let mut cluster = rolled_out(8, 2, 2);
     let stuck = objects::pod_spec("image:2", 5000);
     cluster.patch(&web(), None, json!({"spec": {"template": {"spec": stuck}}}));
@@ -284,7 +284,7 @@ fn old_revisions_beyond_the_limit_are_removed_oldest_first() {
 }
 
 #[test]
-fn name_taken_by_a_stranger_is_avoided() {
+fn replica_set_name_collision_is_avoided() {
     let mut first = rolled_out(1, 1, 0);
     let name = first.api.typed::<ReplicaSet>().remove(0).0.name;
     first.settle();
@@ -301,7 +301,7 @@ fn name_taken_by_a_stranger_is_avoided() {
 }
 
 #[test]
-fn deleting_a_deployment_takes_sets_and_pods_along() {
+fn deployment_deletion_cascades_to_replica_sets_and_pods() {
     for propagation in [Propagation::Background, Propagation::Foreground] {
         let mut cluster = rolled_out(3, 1, 0);
         let uid = cluster.api.uid(&web());
@@ -318,8 +318,8 @@ fn deleting_a_deployment_takes_sets_and_pods_along() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Whatever the order of events, calls and nodes' work, and however templates change meanwhile: never more pods than size
-    /// and surge, never an available pod taken that has to stay, and in the end exactly the last template.
+    /// For any interleaving of events, calls, node work and template changes, a rollout respects `maxSurge` and `maxUnavailable` and ends
+    /// on the last template.
     #[test]
     fn rollout_stays_within_its_bounds_in_any_order(
         replicas in 1..6_i32, surge in 0..3_i32, unavailable in 0..3_i32,

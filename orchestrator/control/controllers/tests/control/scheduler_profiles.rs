@@ -1,4 +1,4 @@
-//! Profiles of the scheduler, and their extenders. The test answers for those.
+//! Tests for scheduler profiles and extenders. The tests supply the extenders' responses.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn profile(name: &str, spec: &Value) -> Value {
     json!({"apiVersion": "podium.dev/v1", "kind": "SchedulerProfile", "metadata": {"name": name}, "spec": spec})
 }
 
-/// A cluster whose profile `mine` has an extender that filters, with these fields more.
+/// A cluster whose profile `mine` has a filter extender with these additional fields.
 fn extended(nodes: usize, mut extender: Value) -> Cluster {
     let mut cluster = cluster(nodes);
     extender["name"] = json!("e");
@@ -32,7 +32,7 @@ fn make(cluster: &mut Cluster, name: &str, milli_cpu: u32, scheduler: &str) {
     cluster.settle();
 }
 
-/// The one question that is open.
+/// Takes the only pending extender request.
 #[track_caller]
 fn question(cluster: &mut Cluster, pod: &str) -> ExtenderRequest {
     let question = cluster.questions.pop().expect("a question");
@@ -56,7 +56,7 @@ fn node_of(cluster: &Cluster, pod: &str) -> String {
 }
 
 #[test]
-fn pods_are_left_alone_until_a_profile_has_their_schedulers_name() {
+fn pods_are_ignored_until_their_scheduler_profile_exists() {
     let mut cluster = cluster(3);
     let mut set = objects::replica_set("web", 5);
     set["spec"]["template"]["spec"] = objects::pod_spec("image:1", 500);
@@ -72,7 +72,7 @@ fn pods_are_left_alone_until_a_profile_has_their_schedulers_name() {
 }
 
 #[test]
-fn weights_say_what_counts_also_for_pods_that_name_no_scheduler() {
+fn profile_weights_apply_to_default_scheduler() {
     for (weights, hosts) in [(json!({}), ["n1", "n2"]), (json!({"images": 100}), ["n2", "n2"])] {
         let mut cluster = cluster(2);
         let image = json!({"names": ["docker.io/library/image:1"], "sizeBytes": 1 << 30});
@@ -89,7 +89,7 @@ fn weights_say_what_counts_also_for_pods_that_name_no_scheduler() {
 }
 
 #[test]
-fn an_extender_chooses_among_the_nodes_that_fit_for_one_pod_after_the_other() {
+fn extender_chooses_among_feasible_nodes_one_pod_at_a_time() {
     let mut cluster = extended(4, json!({}));
     make(&mut cluster, "large", 2000, "default-scheduler");
     make(&mut cluster, "a", 100, "mine");
@@ -106,7 +106,7 @@ fn an_extender_chooses_among_the_nodes_that_fit_for_one_pod_after_the_other() {
 }
 
 #[test]
-fn an_extender_that_hangs_holds_up_only_the_pods_that_need_it_and_their_room_is_kept() {
+fn hung_extender_blocks_only_its_pods_and_keeps_reservation() {
     let managed = json!([{"name": GPU, "ignoredByScheduler": true}]);
     let mut cluster = extended(1, json!({"managedResources": managed}));
     let mut pod = objects::pod("gpu", "gpu", 1000);
@@ -123,7 +123,7 @@ fn an_extender_that_hangs_holds_up_only_the_pods_that_need_it_and_their_room_is_
 }
 
 #[test]
-fn a_pod_that_comes_to_nothing_is_told_why_and_tried_again_after_the_others() {
+fn extender_failure_is_reported_and_pod_is_retried_last() {
     let mut cluster = extended(1, json!({}));
     make(&mut cluster, "a", 100, "mine");
     make(&mut cluster, "b", 100, "mine");
@@ -144,7 +144,7 @@ fn a_pod_that_comes_to_nothing_is_told_why_and_tried_again_after_the_others() {
 }
 
 #[test]
-fn a_node_that_has_filled_up_meanwhile_is_not_taken_and_a_pod_that_is_gone_frees_its_lane() {
+fn stale_extender_response_is_revalidated_or_dropped() {
     let mut cluster = extended(2, json!({}));
     make(&mut cluster, "a", 1500, "mine");
     make(&mut cluster, "other", 1500, "default-scheduler");
@@ -154,7 +154,7 @@ fn a_node_that_has_filled_up_meanwhile_is_not_taken_and_a_pod_that_is_gone_frees
     cluster.delete_pod("a");
     make(&mut cluster, "b", 100, "mine");
     answer(&mut cluster, "a", advice(&[("n1", 0)]));
-    // The extender is taken away while it thinks.
+    // The extender is removed while its request is in flight.
     let late = question(&mut cluster, "b");
     cluster.put(profile("mine", &json!({})));
     cluster.settle();
@@ -164,7 +164,7 @@ fn a_node_that_has_filled_up_meanwhile_is_not_taken_and_a_pod_that_is_gone_frees
 }
 
 #[test]
-fn room_is_made_for_a_pod_before_its_extender_is_asked_and_nobody_else_gets_it() {
+fn preemption_precedes_extender_call_and_reserves_capacity() {
     let mut cluster = extended(1, json!({}));
     let mut set = objects::replica_set("web", 1);
     set["spec"]["template"]["spec"] = objects::pod_spec("image:1", 1500);
@@ -182,7 +182,7 @@ fn room_is_made_for_a_pod_before_its_extender_is_asked_and_nobody_else_gets_it()
 }
 
 #[test]
-fn an_extender_that_binds_is_believed_when_the_pod_is_bound() {
+fn extender_binding_is_trusted_only_once_observed() {
     let mut cluster = extended(2, json!({"bindVerb": "bind"}));
     make(&mut cluster, "a", 100, "mine");
     answer(&mut cluster, "a", advice(&[("n2", 0)]));

@@ -54,7 +54,7 @@ fn with(mut object: Value, spec: Value) -> Value {
 }
 
 #[test]
-fn pod_is_bound_to_the_emptiest_node_and_told() {
+fn pod_is_bound_to_emptiest_node_with_event() {
     let mut cluster = cluster(2);
     cluster.put(with(objects::pod("first", "a", 500), json!({"nodeName": "n1"})));
     cluster.put(objects::pod("second", "b", 500));
@@ -68,7 +68,7 @@ fn pod_is_bound_to_the_emptiest_node_and_told() {
 }
 
 #[test]
-fn pending_pod_says_why_per_reason_and_node_count() {
+fn unschedulable_pod_reports_node_counts_per_reason() {
     let mut cluster = cluster(3);
     let taint = json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}});
     cluster.patch(&node_key("n1"), None, taint);
@@ -82,7 +82,7 @@ fn pending_pod_says_why_per_reason_and_node_count() {
 }
 
 #[test]
-fn refusal_is_not_repeated_until_it_changes_and_the_pod_is_tried_again() {
+fn scheduling_failure_is_reported_once_and_pod_is_retried() {
     let mut cluster = cluster(1);
     cluster.put(objects::pod("big", "a", 3000));
     cluster.settle();
@@ -100,7 +100,7 @@ fn refusal_is_not_repeated_until_it_changes_and_the_pod_is_tried_again() {
 }
 
 #[test]
-fn pod_without_any_node_waits_for_the_first() {
+fn pod_stays_pending_until_first_node_joins() {
     let mut cluster = cluster(0);
     cluster.put(objects::pod("early", "a", 100));
     cluster.settle();
@@ -132,7 +132,7 @@ fn host_port_is_shared_only_with_another_address_or_protocol() {
 }
 
 #[test]
-fn each_filter_explains_itself() {
+fn each_filter_reports_its_reason() {
     let on_host = json!({"hostNetwork": true, "containers": [
         {"name": "c", "image": "i", "ports": [{"containerPort": 9000}]},
     ]});
@@ -218,7 +218,7 @@ fn init_containers_and_overhead_count_as_kubernetes_counts_them() {
         },
     }))
     .expect("a pod");
-    // late (500) beside the sidecar (50) beats the containers (250) beside it.
+    // `late` (500) plus the sidecar (50) exceeds the containers (250) plus the sidecar.
     assert_eq!(podium_pod_lifecycle::resources::pod_requests(&pod).get("cpu"), 560);
 }
 
@@ -235,7 +235,7 @@ fn replicas_are_spread_over_nodes() {
 }
 
 #[test]
-fn hard_spread_is_never_exceeded_and_soft_spread_gives_way() {
+fn hard_spread_is_enforced_and_soft_spread_is_best_effort() {
     for (when, bound) in [("DoNotSchedule", 3), ("ScheduleAnyway", 4)] {
         let mut cluster = cluster(2);
         cluster.patch(&node_key("n1"), None, json!({"metadata": {"labels": {"zone": "a"}}}));
@@ -283,7 +283,7 @@ fn preferred_affinity_and_soft_taints_decide_between_nodes_that_fit() {
 }
 
 #[test]
-fn more_important_pods_are_placed_first() {
+fn higher_priority_pods_are_scheduled_first() {
     let mut cluster = cluster(1);
     cluster.put(objects::pod("humble", "a", 1500));
     cluster.put(json!({
@@ -297,7 +297,7 @@ fn more_important_pods_are_placed_first() {
 }
 
 #[test]
-fn room_of_a_terminating_pod_is_taken_until_it_is_gone() {
+fn terminating_pod_holds_its_resources_until_removed() {
     let mut cluster = cluster(1);
     cluster.put(objects::pod("old", "a", 1500));
     cluster.settle();
@@ -330,7 +330,7 @@ fn gated_and_foreign_pods_are_left_alone() {
 }
 
 #[test]
-fn equal_pods_are_shared_out_and_bound_in_one_step() {
+fn identical_pods_are_distributed_and_bound_in_one_step() {
     let mut cluster = Cluster::new();
     cluster.put(objects::namespace("default"));
     cluster.put(objects::node("n1", 100_000, 200));

@@ -36,7 +36,7 @@ fn value(cluster: &Cluster, name: &str) -> Value {
 }
 
 #[test]
-fn a_change_of_values_rolls_those_that_ask_for_it() {
+fn config_change_restarts_opted_in_workloads() {
     for (kind, asks) in
         [("Deployment", true), ("StatefulSet", true), ("DaemonSet", true), ("Deployment", false)]
     {
@@ -56,7 +56,7 @@ fn a_change_of_values_rolls_those_that_ask_for_it() {
 }
 
 #[test]
-fn a_version_that_misses_its_deadline_gives_way_to_the_last_with_its_settings() {
+fn timed_out_rollout_rolls_back_with_previous_config() {
     let (mut cluster, key) =
         configured("Deployment", json!({ROLL_BACK: "true", ROLL_ON_CHANGE: "true"}));
     configure(&mut cluster, "ConfigMap", "evil");
@@ -79,11 +79,11 @@ fn a_version_that_misses_its_deadline_gives_way_to_the_last_with_its_settings() 
 }
 
 #[test]
-fn going_back_with_the_same_settings_keeps_the_pods() {
+fn rollback_with_unchanged_config_keeps_pods() {
     for asks in [true, false] {
         let (mut cluster, key) = configured("Deployment", json!({ROLL_BACK: asks.to_string()}));
         let before = cluster.active();
-        // The same mistake is mended as often as it is made.
+        // The same bad rollout is rolled back every time.
         for _ in 0..2 {
             cluster.set_image(&key, "never-ready");
             cluster.settle_for(Duration::from_secs(610));

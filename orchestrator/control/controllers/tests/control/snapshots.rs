@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 const DEFINITIONS: &str =
     include_str!("../../../../api/server/src/builtin_objects/snapshot.storage.k8s.io.json");
 
-/// With the bound claim `data`, and a default class of this policy.
+/// A cluster with the bound PVC `data` and a default VolumeSnapshotClass with this deletion policy.
 fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {
     let mut cluster = with_disks();
     with_kinds_of_snapshots(&mut cluster);
@@ -53,7 +53,7 @@ pub(super) fn from_monday() -> Value {
 }
 
 #[test]
-fn a_snapshot_keeps_its_claim_until_it_is_taken_and_stays_until_it_is_restored() {
+fn snapshot_protects_source_pvc_and_is_kept_during_restore() {
     let (mut cluster, data) = with_snapshots("Delete");
     let monday = of_data(&mut cluster);
     assert_eq!(cluster.status(&monday)["readyToUse"], false);
@@ -78,7 +78,7 @@ fn a_snapshot_keeps_its_claim_until_it_is_taken_and_stays_until_it_is_restored()
 }
 
 #[test]
-fn a_retained_snapshot_comes_back_by_a_content_that_names_it_and_for_nobody_else() {
+fn retained_content_rebinds_only_to_the_snapshot_it_names() {
     let (mut cluster, _) = with_snapshots("Retain");
     let monday = of_data(&mut cluster);
     obey(&mut cluster);
@@ -110,13 +110,13 @@ fn a_retained_snapshot_comes_back_by_a_content_that_names_it_and_for_nobody_else
 }
 
 #[test]
-fn a_clone_keeps_the_bytes_of_its_source_and_is_no_smaller() {
+fn clone_retains_source_data_and_must_not_be_smaller() {
     let (mut cluster, data) = with_snapshots("Delete");
     let mut spec = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
     let clone = claim(&mut cluster, "clone", "local", &spec);
     spec["resources"] = json!({"requests": {"storage": "100Mi"}});
     claim(&mut cluster, "small", "local", &spec);
-    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("asks for less"));
+    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("requests less"));
     cluster.delete(&data, Propagation::Background);
     cluster.settle();
     let all = cluster.api.list(&ALLOTMENTS);
@@ -127,7 +127,7 @@ fn a_clone_keeps_the_bytes_of_its_source_and_is_no_smaller() {
 }
 
 #[test]
-fn the_driver_of_somebody_else_is_asked_by_a_content_and_has_the_last_word_on_it() {
+fn third_party_driver_manages_its_snapshot_content() {
     let (mut cluster, _) = with_snapshots("Delete");
     let parameters =
         json!({"csi.storage.k8s.io/snapshotter-secret-name": "${volumesnapshot.namespace}-key"});
@@ -135,7 +135,7 @@ fn the_driver_of_somebody_else_is_asked_by_a_content_and_has_the_last_word_on_it
     let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": "csi.example.org", "deletionPolicy": "Delete", "parameters": parameters});
     make(&mut cluster, CLASSES, class);
     let monday = snapshot(&mut cluster, "monday", &json!({"persistentVolumeClaimName": "theirs"}));
-    assert_eq!(cluster.status(&monday)["error"]["message"], "the claim theirs is not there");
+    assert_eq!(cluster.status(&monday)["error"]["message"], "the claim theirs does not exist");
     cluster.put(json!({
         "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "theirs"},
         "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "csi": {"driver": "csi.example.org", "volumeHandle": "v1"}},

@@ -17,7 +17,7 @@ fn running(spec: Value) -> (Cluster, ObjectKey) {
 }
 
 #[test]
-fn stateful_pods_come_and_go_in_order_and_wait_for_one_that_ails() {
+fn ordered_stateful_set_scales_in_order_and_waits_for_readiness() {
     let (mut cluster, set) = running(json!({"serviceName": "all"}));
     let spec = &cluster.pod("db-0")["spec"];
     assert_eq!([&spec["hostname"], &spec["subdomain"]], ["db-0", "all"]);
@@ -38,7 +38,7 @@ fn stateful_pods_come_and_go_in_order_and_wait_for_one_that_ails() {
 }
 
 #[test]
-fn parallel_stateful_pods_wait_for_nobody() {
+fn parallel_stateful_set_does_not_wait_for_readiness() {
     let (mut cluster, set) =
         running(json!({"podManagementPolicy": "Parallel", "ordinals": {"start": 5}}));
     cluster.set_ready("db-5", false);
@@ -50,7 +50,7 @@ fn parallel_stateful_pods_wait_for_nobody() {
 }
 
 #[test]
-fn stateful_pods_are_renewed_one_by_one_and_go_back_to_the_same_revision() {
+fn stateful_set_updates_in_order_and_rollback_reuses_revision() {
     let (mut cluster, set) = running(json!({"replicas": 3, "revisionHistoryLimit": 1}));
     let first = cluster.status(&set)["currentRevision"].take();
     for image in ["image:2", "image:1"] {
@@ -74,7 +74,7 @@ fn stateful_pods_are_renewed_one_by_one_and_go_back_to_the_same_revision() {
 }
 
 #[test]
-fn pods_below_the_partition_keep_their_template_also_when_they_are_made_anew() {
+fn pods_below_partition_keep_old_revision_when_recreated() {
     let from = |ordinal| json!({"replicas": 3, "updateStrategy": {"rollingUpdate": {"partition": ordinal}}});
     let (mut cluster, set) = running(from(2));
     cluster.set_image(&set, "image:2");
@@ -89,7 +89,7 @@ fn pods_below_the_partition_keep_their_template_also_when_they_are_made_anew() {
 }
 
 #[test]
-fn with_on_delete_only_who_is_deleted_is_renewed() {
+fn on_delete_strategy_updates_only_deleted_pods() {
     let (mut cluster, set) =
         running(json!({"replicas": 2, "updateStrategy": {"type": "OnDelete"}}));
     cluster.set_image(&set, "image:2");
@@ -99,7 +99,7 @@ fn with_on_delete_only_who_is_deleted_is_renewed() {
 }
 
 #[test]
-fn template_that_never_served_is_taken_back_without_deleting_a_pod_by_hand() {
+fn broken_revision_rolls_back_without_manual_pod_deletion() {
     let (mut cluster, set) = running(json!({"replicas": 2}));
     cluster.respec(&set, json!({"template": {"spec": objects::pod_spec("too-large", 9000)}}));
     cluster.settle();
@@ -110,7 +110,7 @@ fn template_that_never_served_is_taken_back_without_deleting_a_pod_by_hand() {
 }
 
 #[test]
-fn stateful_pod_that_has_failed_is_made_anew() {
+fn failed_stateful_pod_is_recreated() {
     let (mut cluster, _) = running(json!({}));
     cluster.exit("db-0", 137);
     cluster.settle_for(Duration::from_secs(11));
@@ -119,7 +119,7 @@ fn stateful_pod_that_has_failed_is_made_anew() {
 }
 
 #[test]
-fn name_on_a_dead_machine_is_taken_until_its_node_is_deleted() {
+fn stateful_pod_on_dead_node_waits_for_node_deletion() {
     let (mut cluster, _) = running(json!({}));
     cluster.lead("n3");
     cluster.silence("n1", true);
@@ -131,7 +131,7 @@ fn name_on_a_dead_machine_is_taken_until_its_node_is_deleted() {
 }
 
 #[test]
-fn set_that_is_made_anew_takes_over_its_orphans_as_they_run() {
+fn recreated_stateful_set_adopts_running_orphans() {
     let (mut cluster, set) = running(json!({"replicas": 2}));
     let before = cluster.of_active("/metadata/uid");
     cluster.delete(&set, Propagation::Orphan);

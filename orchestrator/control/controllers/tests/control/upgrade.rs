@@ -1,4 +1,4 @@
-//! The upgrade of all machines, through the API: orders, cordons, evictions.
+//! ClusterUpgrade tests through the API: desired versions, cordons and evictions.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(super) fn ask(cluster: &mut Cluster, version: &str) {
     }));
 }
 
-/// A machine does what it was told. Gives whether there was something.
+/// Simulates one upgrade step on a machine. Returns whether there was one.
 pub(super) fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
     let machine = cluster.api.get(&machine_key(name)).expect("a machine");
     let order = &machine["spec"]["os"];
@@ -77,7 +77,7 @@ pub(super) fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
     true
 }
 
-/// Lets everybody work until nothing is left to do.
+/// Runs the controllers and machines until idle.
 fn finish(cluster: &mut Cluster, fails: &str) {
     for _ in 0..100 {
         cluster.settle();
@@ -107,7 +107,7 @@ fn pods(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn machines_are_drained_within_budgets_and_take_pods_again() {
+fn upgrade_drains_within_pdbs_and_uncordons() {
     let mut cluster = machines();
     cluster.put(objects::deployment("web", 6, "image:1"));
     cluster.put(json!({
@@ -129,7 +129,7 @@ fn machines_are_drained_within_budgets_and_take_pods_again() {
 }
 
 #[test]
-fn machines_return_and_the_object_says_why() {
+fn failed_upgrade_rolls_back_and_reports_reason() {
     let mut cluster = machines();
     ask(&mut cluster, "0.2.0");
     finish(&mut cluster, "n2");
@@ -141,7 +141,7 @@ fn machines_return_and_the_object_says_why() {
 }
 
 #[test]
-fn nobody_stays_cordoned_when_the_upgrade_is_taken_away() {
+fn deleting_upgrade_uncordons_nodes() {
     let mut cluster = machines();
     let cordon = json!({
         "metadata": {"annotations": {"podium.dev/cordoned-by": "upgrade"}},
@@ -153,7 +153,7 @@ fn nobody_stays_cordoned_when_the_upgrade_is_taken_away() {
 }
 
 #[test]
-fn pods_that_nobody_manages_stay_on_a_machine_that_reboots() {
+fn unmanaged_pods_stay_on_rebooting_machine() {
     let mut cluster = machines();
     cluster.lead("n1");
     let mut lone = objects::pod("lone", "lone", 100);

@@ -11,7 +11,7 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// n1 has room for 4 GiB and n2 for 8. The class `local` waits for pods, `now` and `kept` do not.
+/// n1 has 4 GiB free and n2 has 8 GiB. The class `local` is WaitForFirstConsumer; `now` and `kept` are Immediate.
 pub(super) fn with_disks() -> Cluster {
     let mut cluster = cluster(2);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -43,7 +43,7 @@ fn storage(kind: &str, name: &str, mut object: Value) -> Value {
     object
 }
 
-/// Of 1 GiB and one node, unless `spec` says otherwise.
+/// Creates a 1 GiB ReadWriteOnce PVC, with overrides from `spec`.
 pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value) -> ObjectKey {
     let mut claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "default"},
@@ -57,7 +57,7 @@ pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value
     ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", name)
 }
 
-/// The nodes do all that they are told, until they are told nothing more.
+/// Simulates the nodes completing all Allotment tasks until none is left.
 pub(super) fn obey(cluster: &mut Cluster) {
     loop {
         cluster.settle();
@@ -101,7 +101,7 @@ fn pod_with(cluster: &mut Cluster, claim: &str) {
 }
 
 #[test]
-fn a_pod_goes_where_its_claim_has_room_and_the_bytes_go_before_the_volume() {
+fn pod_is_placed_by_capacity_and_data_is_erased_before_pv() {
     let mut cluster = with_disks();
     assert_eq!(cluster.names(&CSI_STORAGE_CAPACITIES).len(), 6);
     let key = claim(
@@ -128,7 +128,7 @@ fn a_pod_goes_where_its_claim_has_room_and_the_bytes_go_before_the_volume() {
 }
 
 #[test]
-fn a_node_without_room_gives_the_claim_back() {
+fn pvc_is_rescheduled_when_node_lacks_space() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "local", &json!({}));
     pod_with(&mut cluster, "data");
@@ -147,7 +147,7 @@ fn a_node_without_room_gives_the_claim_back() {
 }
 
 #[test]
-fn bytes_are_erased_only_when_nobody_holds_them_and_somebody_says_so() {
+fn data_is_erased_only_when_unreferenced_and_requested() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "kept", &json!({}));
     obey(&mut cluster);
@@ -174,7 +174,7 @@ fn bytes_are_erased_only_when_nobody_holds_them_and_somebody_says_so() {
 }
 
 #[test]
-fn a_claim_that_goes_before_it_has_its_volume_leaves_nothing() {
+fn pvc_deleted_before_binding_leaks_nothing() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "kept", &json!({}));
     only_allotment(&cluster);
@@ -185,7 +185,7 @@ fn a_claim_that_goes_before_it_has_its_volume_leaves_nothing() {
 }
 
 #[test]
-fn a_claim_grows_when_its_node_has_grown_it() {
+fn pvc_capacity_grows_after_node_expansion() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "now", &json!({}));
     obey(&mut cluster);
@@ -202,7 +202,7 @@ fn a_claim_grows_when_its_node_has_grown_it() {
 }
 
 #[test]
-fn a_claim_whose_machine_is_reset_or_gone_says_so_and_gets_no_other_volume() {
+fn pvc_on_lost_machine_reports_loss_and_is_not_reprovisioned() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "now", &json!({}));
     obey(&mut cluster);
@@ -224,7 +224,7 @@ fn a_claim_whose_machine_is_reset_or_gone_says_so_and_gets_no_other_volume() {
 }
 
 #[test]
-fn what_the_driver_cannot_do_is_refused_by_its_field() {
+fn unsupported_pvc_field_is_reported() {
     let mut cluster = with_disks();
     claim(&mut cluster, "shared", "now", &json!({"accessModes": ["ReadWriteMany"]}));
     assert!(cluster.names(&ALLOTMENTS).is_empty());
@@ -232,7 +232,7 @@ fn what_the_driver_cannot_do_is_refused_by_its_field() {
 }
 
 #[test]
-fn a_claim_that_the_driver_refuses_for_good_takes_no_room() {
+fn unsupported_pvc_reserves_no_capacity() {
     let mut cluster = with_disks();
     let selected = |cluster: &Cluster, key: &ObjectKey| {
         cluster.api.get(key).expect("the claim")["metadata"]["annotations"][SELECTED_NODE].clone()
@@ -249,7 +249,7 @@ fn a_claim_that_the_driver_refuses_for_good_takes_no_room() {
     assert!(selected(&cluster, &shared).is_null());
     assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("spec.accessModes"));
 
-    // As another scheduler would.
+    // Select a node, as a third-party scheduler would.
     cluster.patch(&shared, None, json!({"metadata": {"annotations": {SELECTED_NODE: "n2"}}}));
     cluster.settle_for(std::time::Duration::from_secs(5));
     assert!(selected(&cluster, &shared).is_null());
@@ -278,7 +278,7 @@ fn nfs_volume_under_a_restore_hold_is_neither_used_nor_erased() {
     let pod = ObjectKey::new(podium_types::kind::resources::PODS, "default", "user");
     let status = cluster.status(&pod).to_string();
     assert!(status.contains("podium backup take-over"), "{status}");
-    // No node answers from here on, so an order to erase would keep the Allotment.
+    // No node responds from here on, so an erase request would keep the Allotment.
     for key in [pod, data, volume, allotment] {
         cluster.delete(&key, Propagation::Background);
         cluster.settle();
@@ -287,7 +287,7 @@ fn nfs_volume_under_a_restore_hold_is_neither_used_nor_erased() {
 }
 
 #[test]
-fn a_folder_of_a_server_is_made_and_removed_by_whoever_is_there() {
+fn nfs_directory_is_created_and_removed_by_any_ready_node() {
     let mut cluster = with_disks();
     let parameters = json!({"server": "files.example.org", "share": "/export"});
     let class = json!({"provisioner": "nfs.podium.dev", "parameters": parameters, "mountOptions": ["vers=4.1"]});

@@ -1,4 +1,4 @@
-//! Where pods with claims run, and which nodes may open their volumes.
+//! Tests for volume-aware scheduling and attach/detach.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn put_on(cluster: &mut Cluster, pod: &str, node: &str) {
     cluster.settle();
 }
 
-/// A claim of the class `late`, and a pod of the same name that has it.
+/// Creates a PVC of class `late` and a pod of the same name that uses it.
 fn ask(cluster: &mut Cluster, name: &str, size: &str) {
     cluster.put(claim(name, "late", size));
     cluster.put(user(name, name));
@@ -43,7 +43,7 @@ fn attachment(cluster: &Cluster) -> (ObjectKey, Value) {
 }
 
 #[test]
-fn a_volume_goes_to_the_next_node_when_the_last_has_closed_it_and_it_is_detached() {
+fn volume_attaches_to_next_node_only_after_detach() {
     let mut cluster = bound("ReadWriteOnce", json!({}));
     put_on(&mut cluster, "old", "n1");
     let (first, _) = attachment(&cluster);
@@ -77,7 +77,7 @@ fn a_volume_goes_to_the_next_node_when_the_last_has_closed_it_and_it_is_detached
 }
 
 #[test]
-fn only_a_volume_that_may_be_is_open_on_two_nodes_also_without_attachments() {
+fn access_mode_limits_nodes_even_without_attachments() {
     for (mode, most) in [("ReadWriteOnce", 1), ("ReadWriteMany", 3), ("ReadOnlyMany", 3)] {
         let mut cluster = bound(mode, json!({"attachRequired": false}));
         for node in ["n1", "n2", "n3"] {
@@ -94,7 +94,7 @@ fn only_a_volume_that_may_be_is_open_on_two_nodes_also_without_attachments() {
 }
 
 #[test]
-fn a_dead_node_keeps_its_volume_until_somebody_says_that_it_is_off() {
+fn dead_node_keeps_volume_until_deleted_or_out_of_service() {
     let taint = json!({"spec": {"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}});
     for is_deleted in [false, true] {
         let mut cluster = bound("ReadWriteOnce", json!({"attachRequired": false}));
@@ -118,7 +118,7 @@ fn a_dead_node_keeps_its_volume_until_somebody_says_that_it_is_off() {
 }
 
 #[test]
-fn pods_of_one_claim_share_a_node_or_the_claim_as_its_mode_allows() {
+fn pods_sharing_a_pvc_are_placed_by_access_mode() {
     for (mode, hosts) in [
         ("ReadWriteOnce", ["n1", "n1"]),
         ("ReadWriteMany", ["n1", "n2"]),
@@ -136,7 +136,7 @@ fn pods_of_one_claim_share_a_node_or_the_claim_as_its_mode_allows() {
 }
 
 #[test]
-fn a_pod_is_bound_where_its_volume_was_made_and_its_room_is_kept_meanwhile() {
+fn pod_reserves_capacity_and_binds_where_volume_is_provisioned() {
     let mut cluster = cluster(1);
     cluster.put(late_class("late"));
     cluster.put(claim("db", "late", "1Gi"));
@@ -164,7 +164,7 @@ fn a_pod_is_bound_where_its_volume_was_made_and_its_room_is_kept_meanwhile() {
 }
 
 #[test]
-fn nodes_that_a_provisioner_gives_back_are_tried_in_turn_and_not_at_once() {
+fn provisioning_retries_nodes_in_order_with_delay() {
     let mut cluster = cluster(4);
     let mut class = late_class("late");
     class["allowedTopologies"] = json!([{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["n1", "n3", "n4"]}]}]);
@@ -185,7 +185,7 @@ fn nodes_that_a_provisioner_gives_back_are_tried_in_turn_and_not_at_once() {
 }
 
 #[test]
-fn a_node_that_is_deleted_is_selected_no_more_and_a_pod_with_a_node_selects_its_own() {
+fn selected_node_is_cleared_on_deletion_and_set_by_bound_pod() {
     let mut cluster = cluster(3);
     cluster.put(late_class("late"));
     cluster.put(claim("data", "late", "1Gi"));
@@ -201,7 +201,7 @@ fn a_node_that_is_deleted_is_selected_no_more_and_a_pod_with_a_node_selects_its_
 }
 
 #[test]
-fn free_volumes_of_nodes_are_chosen_together_with_the_node() {
+fn local_pv_is_chosen_together_with_node() {
     let mut cluster = cluster(3);
     let mut class = late_class("late");
     class["provisioner"] = json!(NO_PROVISIONER);
@@ -225,7 +225,7 @@ fn free_volumes_of_nodes_are_chosen_together_with_the_node() {
 }
 
 #[test]
-fn room_that_is_promised_to_one_claim_is_not_counted_for_the_next() {
+fn pending_provisioning_counts_against_storage_capacity() {
     let mut cluster = cluster(3);
     cluster.put(late_class("late"));
     cluster.put(of_storage("CSIDriver", DRIVER, json!({"spec": {"storageCapacity": true}})));
@@ -249,7 +249,7 @@ fn room_that_is_promised_to_one_claim_is_not_counted_for_the_next() {
 }
 
 #[test]
-fn a_node_gets_no_more_volumes_than_its_driver_allows_and_none_without_the_driver() {
+fn scheduler_enforces_volume_limit_and_driver_presence() {
     let mut cluster = cluster(2);
     cluster.put(of_storage(
         "CSIDriver",
@@ -272,7 +272,7 @@ fn a_node_gets_no_more_volumes_than_its_driver_allows_and_none_without_the_drive
 }
 
 #[test]
-fn room_is_made_for_an_important_pod_only_where_its_volume_is() {
+fn preemption_considers_only_nodes_that_reach_the_volume() {
     let mut cluster = cluster(2);
     cluster.put(json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 9}));
     cluster.make_with(volume("v", "", "1Gi"), json!({"nodeAffinity": only_on("n2")}));

@@ -1,4 +1,4 @@
-//! The API as it ships, over a store in memory. The store answers at once, so nothing here waits for anybody.
+//! Synchronous test harness for the production API pipeline over an in-memory store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use serde_json::Value;
 
 use super::environment::{TestClock, TestIds};
 
-/// Where objects of the API are in the store.
+/// The store prefix of API objects.
 const ROOT: &str = "/registry/";
 
-/// The pipeline, and what has come of its writes.
+/// The API pipeline and the results of its writes.
 pub struct Api {
     pipeline: Pipeline,
     clock: Arc<TestClock>,
@@ -46,17 +46,16 @@ impl Default for Api {
 }
 
 impl Api {
-    /// What everybody's clocks say.
+    /// The current test time.
     pub fn now(&self) -> Now {
         self.clock.now()
     }
 
-    /// Everybody's clocks.
+    /// The shared test clock.
     pub fn clock(&self) -> &TestClock {
         &self.clock
     }
 
-    /// An object.
     pub fn get(&self, key: &ObjectKey) -> Option<Value> {
         let target = self.pipeline.target(key).expect("a resource that is served");
         let options = ReadOptions::default();
@@ -67,7 +66,7 @@ impl Api {
         }
     }
 
-    /// What the subresource `scale` of an object says.
+    /// Reads an object's `scale` subresource.
     pub fn scale_of(&self, namespace: &str, named: &ObjectRef) -> Result<Scale, String> {
         block_on(scaling::scale_of(&self.pipeline, namespace, named))
     }
@@ -86,7 +85,7 @@ impl Api {
         items.iter().map(|item| keyed(item.value())).collect()
     }
 
-    /// All objects of a kind, as the API's type of it.
+    /// All objects of a kind, as API types.
     pub fn typed<T: Resource + DeserializeOwned>(&self) -> Vec<(ObjectKey, T)> {
         let resource = GroupResource::new(T::GROUP, T::URL_PATH_SEGMENT);
         let typed = |object| podium_types::from_value(&object).expect("the shape of its kind");
@@ -98,7 +97,7 @@ impl Api {
         &self.world
     }
 
-    /// What was written since the last time.
+    /// Takes the watch events since the previous call.
     pub fn take_events(&mut self) -> Vec<ObjectEvent> {
         std::mem::take(&mut self.events)
     }
@@ -113,7 +112,7 @@ impl Api {
         result
     }
 
-    /// Makes calls whose outcome nobody waits for.
+    /// Makes fire-and-forget calls.
     pub fn report(&mut self, user: &User, steps: Vec<Step>) {
         let made = block_on(step_executor::make_all(&self.pipeline, user, steps));
         made.into_iter().for_each(|made| drop(result_of(made)));
@@ -124,7 +123,7 @@ impl Api {
         block_on(self.pipeline.bind_all(user, pods)).expect("controllers may bind")
     }
 
-    /// Takes in what has been written.
+    /// Applies pending watch events.
     fn look(&mut self) {
         while let Some(event) = self.watch.next().now_or_never() {
             let event = event_of(&event.expect("a reader that keeps up"));
@@ -143,7 +142,7 @@ fn event_of(event: &WatchEvent) -> ObjectEvent {
     }
 }
 
-/// What came of a call. That somebody else was faster is nobody's mistake; an object that breaks the rules is.
+/// Converts an API result. A conflict is normal, but an invalid object is a bug and panics.
 fn result_of(made: Result<u64, Status>) -> CallResult {
     match made {
         Ok(revision) => CallResult::Done { revision },
@@ -152,7 +151,7 @@ fn result_of(made: Result<u64, Status>) -> CallResult {
     }
 }
 
-/// What came of a Bind, from what came of each pod.
+/// Combines per-pod results into the result of a Bind.
 fn bound(answers: &[Result<u64, Status>]) -> CallResult {
     let revision = answers.iter().flatten().copied().max().unwrap_or_default();
     let places = answers.iter().enumerate().filter(|(_, answer)| answer.is_err());

@@ -1,8 +1,8 @@
-//! A cluster in one thread: the driver as it ships, the API as it ships, and nodes that do what they are told.
+//! Single-threaded test cluster: the production driver and API pipeline, with fake nodes.
 //!
-//! Two ways to run it. [`Cluster::settle`] runs everything until nothing is left to do. [`Cluster::turn`] makes one of the things
-//! that may happen next happen, chosen by the caller, so that a property test can try every order: a call is made, a batch
-//! of events is delivered, a node gets on with a pod, time passes. After each write [`InvariantChecker`] look for broken promises.
+//! [`Cluster::settle`] runs until idle. [`Cluster::turn`] performs one caller-chosen action, so that property tests can explore
+//! interleavings: an API call, an event batch, a node's step on a pod, or a clock advance. [`InvariantChecker`] verifies the invariants
+//! after each write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::invariants::{Invariant, InvariantChecker};
 use super::nodes::{Nodes, Task};
 use super::objects;
 
-/// A run that is under way.
+/// A run in progress.
 struct InFlightRun {
     run: RunId,
     controller: &'static str,
@@ -31,27 +31,27 @@ struct InFlightRun {
     results: Vec<CallResult>,
 }
 
-/// What servers of metrics say to a question, in a world.
+/// A fake metrics server.
 type Metrics = dyn Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult;
 
 /// The whole cluster.
 pub struct Cluster {
     /// The store and its API.
     pub api: Api,
-    /// What extenders have been asked and have not answered.
+    /// Pending extender requests.
     pub questions: Vec<ExtenderRequest>,
     driver: Driver,
     underway: Vec<InFlightRun>,
     undelivered: VecDeque<ObjectEvent>,
     promises: InvariantChecker,
     nodes: Nodes,
-    /// `None` while they say nothing.
+    /// `None` while the metrics server does not respond.
     metrics: Option<Box<Metrics>>,
-    /// What waits for them.
+    /// Queries waiting for the metrics server.
     pub inquiries: Vec<MetricsRequest>,
 }
 
-/// Settings of all controllers, where `leader` leads.
+/// The controller settings with `leader` as the leader.
 fn settings(leader: &str) -> Settings {
     let root_ca_pem = "PEM".to_owned();
     Settings { leader: leader.to_owned(), root_ca_pem, ..Settings::default() }
@@ -78,7 +78,7 @@ impl Cluster {
         }
     }
 
-    /// A new leader, on the machine of this node, with nothing but what the API has; it judges who lives.
+    /// Starts a new leader on node `me` from API state only, with health monitoring.
     pub fn lead(&mut self, me: &str) {
         let (timings, now) = (Timings::default(), self.now());
         let health = NodeHealth::new(timings, me, now.monotonic);
@@ -91,23 +91,23 @@ impl Cluster {
         self.step(Input::Woken);
     }
 
-    /// A node falls silent, or comes back: it beats again, and gets on with its pods.
+    /// Stops or resumes a node's heartbeats and pod processing.
     pub fn silence(&mut self, node: &str, silent: bool) {
         self.nodes.silence(node, silent);
     }
 
-    /// From now on all pods that are ready share so much work.
+    /// Sets the CPU load that the ready pods share.
     pub fn load(&mut self, milli_cpu: u64) {
         self.nodes.load_milli_cpu = milli_cpu;
     }
 
-    /// Extenders answer, and all that follows from it is done.
+    /// Delivers an extender response and runs until idle.
     pub fn answer(&mut self, answer: ExtenderResponse) {
         self.step(Input::Consulted(answer));
         self.settle();
     }
 
-    /// From now on servers of metrics answer so, also to what has been waiting.
+    /// Installs a metrics server, which also answers pending queries.
     pub fn tell_metrics(
         &mut self,
         metrics: impl Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult + 'static,
@@ -126,7 +126,7 @@ impl Cluster {
         self.step(Input::Found(Box::new(MetricsResponse { inquiry, scale, answers })));
     }
 
-    /// What the clocks say.
+    /// The current test time.
     pub fn now(&self) -> Now {
         self.api.now()
     }
@@ -136,17 +136,17 @@ impl Cluster {
         self.api.clock().pass(time);
     }
 
-    /// Promises that were broken so far.
+    /// The invariants violated so far.
     pub fn broken(&self) -> &[Invariant] {
         self.promises.broken()
     }
 
-    /// Checks from now on that rollouts lose no available pod beyond what they may.
+    /// Enables the `maxUnavailable` check.
     pub fn check_availability(&mut self) {
         self.promises.availability = true;
     }
 
-    /// A user's call; the error is the message of the refusal.
+    /// Makes an API call as a user. The error is the rejection message.
     pub fn call(&mut self, step: Step) -> Result<(), String> {
         match self.make(&User::admin(), step) {
             CallResult::Done { .. } => Ok(()),
@@ -171,7 +171,7 @@ impl Cluster {
         self.call(step).expect("the API takes the patch");
     }
 
-    /// One thing happens. `choice` says which of those that can.
+    /// Performs one of the possible next actions, selected by `choice`.
     pub fn turn(&mut self, choice: usize) {
         let kinds = [!self.undelivered.is_empty(), !self.underway.is_empty()];
         self.pass(Duration::from_millis(1));
@@ -183,7 +183,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the next call or, if there is none, delivers all events. Gives whether there was anything to do.
+    /// Makes the next call or, if there is none, delivers all events. Returns whether there was any work.
     pub fn advance(&mut self) -> bool {
         if !self.underway.is_empty() {
             self.apply_one(0);
@@ -219,8 +219,7 @@ impl Cluster {
         self.pass(end.saturating_sub(self.now().monotonic));
     }
 
-    /// Every plan, of every controller, for every key that any object concerns, that is not empty. At rest there is none; one
-    /// that there is was forgotten by `keys_for`, or repeats itself.
+    /// The non-empty plans of a full resync. After convergence, any such plan was missed by `keys_for` or is not idempotent.
     pub fn unfinished(&self) -> BTreeMap<String, Plan> {
         let world = self.driver.world();
         let mut unfinished = BTreeMap::new();
@@ -327,7 +326,7 @@ impl Cluster {
         result
     }
 
-    /// A node gets on with one pod: starts it, finds it ready, or ends it.
+    /// Advances one pod on its node: starts it, marks it ready, or terminates it.
     fn work_on(&mut self, which: usize) {
         let tasks = self.nodes.tasks(self.api.world());
         if let Some(task) = tasks.get(which % tasks.len().max(1)) {

@@ -1,4 +1,4 @@
-//! The clocks and the numbers of a test: they move when it says so, and are the same in every run.
+//! Deterministic, test-controlled clock and ID generator.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use podium_api::host_traits::{Clock, IdSource};
 use podium_types::Now;
 
-/// Both clocks; they stand still until somebody moves them.
+/// A monotonic and a wall clock that move only when advanced.
 pub struct TestClock(Mutex<Now>);
 
 impl Default for TestClock {
@@ -19,7 +19,7 @@ impl Default for TestClock {
 }
 
 impl TestClock {
-    /// Time passes.
+    /// Advances both clocks.
     pub fn pass(&self, time: Duration) {
         self.change(|now| {
             now.monotonic += time;
@@ -27,7 +27,7 @@ impl TestClock {
         });
     }
 
-    /// Somebody sets the clock on the wall.
+    /// Moves only the wall clock.
     pub fn set_forward(&self, by: SignedDuration) {
         self.change(|now| now.wall += by);
     }
@@ -43,7 +43,7 @@ impl Clock for TestClock {
     }
 }
 
-/// Counts, so that no uid comes twice and later objects have higher ones.
+/// Generates unique, increasing UIDs from a counter.
 #[derive(Default)]
 pub struct TestIds(AtomicU64);
 

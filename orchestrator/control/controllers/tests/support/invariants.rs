@@ -1,4 +1,4 @@
-//! Promises that controllers must keep at every moment, checked after every write.
+//! Controller invariants, checked after every write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,29 +10,29 @@ use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step, object};
 
-/// A promise that was broken.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invariant {
-    /// A pod that is bound was to be bound again.
+    /// A bound pod was bound again.
     BoundOnce(ObjectKey),
-    /// A node got more than it offers.
+    /// A node was overcommitted.
     NodeNotOverfull(String),
-    /// A Deployment got more pods than its size and surge.
+    /// A Deployment exceeded its replicas plus `maxSurge`.
     WithinSurge(ObjectKey),
-    /// A Deployment's rollout took an available pod that it had to keep.
+    /// A rollout violated `maxUnavailable`.
     StaysAvailable(ObjectKey),
     /// An object went from one controller to another.
     OwnerStays(ObjectKey),
-    /// A controller asked again for what had been done for it already.
+    /// A controller repeated a call that had already succeeded.
     NotRepeated(ObjectKey),
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct InvariantChecker {
     broken: Vec<Invariant>,
-    /// What was done in the last run of each key.
+    /// The steps completed in each key's last run.
     done: BTreeMap<(&'static str, ObjectKey), Vec<Step>>,
-    /// Whether a rollout that takes too many pods is looked for.
+    /// Whether to check `maxUnavailable`.
     pub availability: bool,
 }
 
@@ -41,7 +41,7 @@ impl InvariantChecker {
         &self.broken
     }
 
-    /// A controller asks for these calls.
+    /// Checks the calls that a controller requests.
     pub fn asked(
         &mut self,
         (controller, key): (&'static str, &ObjectKey),
@@ -49,7 +49,7 @@ impl InvariantChecker {
         world: &Cache,
     ) {
         let done = self.done.remove(&(controller, key.clone())).unwrap_or_default();
-        // What was created may be deleted by somebody else, and wanted again.
+        // A created object may have been deleted by another client and be needed again.
         let holds = |step: &Step| match step {
             Step::Create { resource, object } => {
                 world.object(&object::key_of(resource.clone(), object)).is_some()
@@ -62,7 +62,7 @@ impl InvariantChecker {
         }
     }
 
-    /// These of its calls have been done. Events are left out: they repeat.
+    /// Records a controller's completed calls, except Events, which legitimately repeat.
     pub fn done(&mut self, controller: &'static str, key: ObjectKey, steps: Vec<Step>) {
         let lasting = |step: &Step| match step {
             Step::Create { resource, .. } => *resource != resources::EVENTS,
@@ -73,7 +73,7 @@ impl InvariantChecker {
         self.done.insert((controller, key), steps);
     }
 
-    /// What has to be known before `step` is made, to judge it afterwards.
+    /// Captures the state needed to check `step` afterwards.
     pub fn before(&self, step: &Step, world: &Cache) -> PreviousState {
         let mut before = PreviousState::default();
         match step {
@@ -91,7 +91,7 @@ impl InvariantChecker {
         before
     }
 
-    /// `step` has been made, or refused.
+    /// Checks the invariants after `step` was applied or rejected.
     pub fn after(&mut self, step: &Step, before: &PreviousState, world: &Cache) {
         match step {
             Step::Bind { pods } => {
@@ -142,7 +142,7 @@ impl InvariantChecker {
     }
 }
 
-/// What was so before a step.
+/// The state captured before a step.
 #[derive(Debug, Default)]
 pub struct PreviousState {
     bound: Vec<ObjectKey>,
@@ -150,7 +150,7 @@ pub struct PreviousState {
     available: Available,
 }
 
-/// Of each Deployment: how many pods are available, and how many have to be.
+/// The actual and required available pods of each Deployment.
 type Available = BTreeMap<ObjectKey, (i64, i64)>;
 
 fn available(world: &Cache) -> Available {

@@ -1,4 +1,4 @@
-//! Nodes that do what they are told, and say that they live.
+//! Fake nodes that run pods and send heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,21 +18,21 @@ use super::objects;
 #[derive(Default)]
 pub struct Nodes {
     pub load_milli_cpu: u64,
-    /// Those that neither beat nor work.
+    /// Nodes that send no heartbeats and process no pods.
     silent: BTreeSet<String>,
-    /// How many pods have got an address.
+    /// The number of pod IPs assigned.
     addresses: u32,
     beats: Option<Heartbeats>,
 }
 
-/// Whom each node hears, where somebody judges.
+/// Each node's heartbeat state, used when health monitoring is enabled.
 struct Heartbeats {
     timings: Timings,
     hearings: BTreeMap<String, PeerTracker>,
     next: Duration,
 }
 
-/// What a node has to do for a pod of its own.
+/// A pending node operation on a pod.
 pub struct Task {
     pub node: String,
     pod: ObjectKey,
@@ -47,7 +47,7 @@ enum Work {
 }
 
 impl Nodes {
-    /// A node falls silent, or comes back.
+    /// Makes a node unresponsive, or restores it.
     pub fn silence(&mut self, node: &str, silent: bool) {
         if silent {
             self.silent.insert(node.to_owned());
@@ -56,18 +56,18 @@ impl Nodes {
         }
     }
 
-    /// Somebody judges from now on, and wants to hear the nodes. What they heard of each other, they still know.
+    /// Starts heartbeats for a new leader. Nodes keep their peer observations.
     pub fn begin_to_beat(&mut self, timings: Timings, now: Duration) {
         let hearings = self.beats.take().map(|beats| beats.hearings).unwrap_or_default();
         self.beats = Some(Heartbeats { timings, hearings, next: now });
     }
 
-    /// When the nodes beat next.
+    /// The time of the next heartbeats.
     pub fn next_beat(&self) -> Option<Duration> {
         self.beats.as_ref().map(|beats| beats.next)
     }
 
-    /// Every node that is not silent says that it lives, if it is time to, and is heard by all others.
+    /// Sends the due heartbeats from every responsive node to all others.
     pub fn beat(&mut self, world: &Cache, now: Duration) -> Vec<Heartbeat> {
         let Some(beats) = self.beats.as_mut().filter(|beats| beats.next <= now) else {
             return Vec::new();
@@ -85,7 +85,7 @@ impl Nodes {
         sent
     }
 
-    /// Each container `main` has its part of the load, and each `side` 64 MiB.
+    /// Reports usage: each `main` container gets a share of the load, and each `side` container 64 MiB.
     pub fn measure(&self, world: &Cache, asked: BTreeSet<Arc<str>>) -> Summaries {
         let ready = world.all::<Pod>().filter(|(_, pod)| pod.ready()).count().max(1);
         let containers = json!([
@@ -102,7 +102,7 @@ impl Nodes {
         asked.into_iter().filter(|node| !self.silent.contains(&**node)).map(answer).collect()
     }
 
-    /// What there is to do for pods.
+    /// The pending pod operations.
     pub fn tasks(&self, world: &Cache) -> Vec<Task> {
         let mut tasks = Vec::new();
         for (key, pod) in world.all::<Pod>() {
@@ -130,7 +130,7 @@ impl Nodes {
         tasks
     }
 
-    /// The call by which a node tells that it has done this.
+    /// The API call with which a node reports a completed task.
     pub fn step(&mut self, task: &Task, now: Now) -> Step {
         let key = task.pod.clone();
         let status = match task.work {

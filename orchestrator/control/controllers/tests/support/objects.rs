@@ -43,7 +43,7 @@ pub fn namespace(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
 }
 
-/// A node that is ready, with this many CPUs (thousandths) and room for this many pods.
+/// A Ready node with this CPU capacity in millicores and this pod limit.
 pub fn node(name: &str, milli_cpu: u32, pods: u32) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Node",
@@ -95,7 +95,7 @@ pub fn replica_set(name: &str, replicas: i32) -> Value {
     set
 }
 
-/// Like [`deployment`], of another kind of its group, and without a size.
+/// Like [`deployment`], for another `apps` kind and without `replicas`.
 pub fn workload(kind: &str, name: &str) -> Value {
     let mut workload = deployment(name, 1, "image:1");
     workload["kind"] = json!(kind);
@@ -131,7 +131,7 @@ pub fn within(namespace: &str, mut object: Value) -> Value {
     object
 }
 
-/// The part of a pod's status that says whether it is ready.
+/// A pod status with the given readiness.
 pub fn readiness(ready: bool, now: Now) -> Value {
     let status = if ready { "True" } else { "False" };
     json!({"phase": "Running", "conditions": [

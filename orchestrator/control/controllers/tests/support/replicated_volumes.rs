@@ -1,4 +1,4 @@
-//! The nodes' side of replicated volumes: the decisions as they ship, on a kernel that does at once what it is told.
+//! Node side of replicated volumes for tests: the production reconciler over a fake kernel that completes operations instantly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use super::objects::node_key;
 
 const TICK: Duration = Duration::from_millis(250);
 
-/// A cluster whose nodes keep copies.
+/// A test cluster whose nodes host volume replicas.
 pub struct ReplicatedCluster {
     pub cluster: Cluster,
-    /// Whether copies that catch up never get to the end.
+    /// Whether resyncs never complete.
     pub is_slow: bool,
-    /// Nodes whose disks make no file.
+    /// Nodes on which file creation fails.
     pub broken: BTreeSet<String>,
     off: BTreeSet<String>,
     /// By node and handle.
     kept: BTreeMap<(String, String), ReplicaState>,
-    /// The Allotments that a copy was copied into.
+    /// The Allotments that have been populated from a replica.
     filled: BTreeSet<String>,
     offers: u32,
 }
@@ -49,7 +49,7 @@ impl ReplicatedCluster {
         Self { cluster, is_slow: false, broken, off, kept, filled, offers: 0 }
     }
 
-    /// A machine loses its power, or has it back. Its files stay.
+    /// Powers a machine off or on. Its files are kept.
     pub fn switch(&mut self, node: &str, is_on: bool) {
         self.cluster.silence(node, !is_on);
         if is_on {
@@ -71,7 +71,7 @@ impl ReplicatedCluster {
         }
     }
 
-    /// Runs until something holds, which has to be within so many seconds, and says how long that took.
+    /// Runs until the condition holds, within `limit_seconds`, and returns the elapsed time.
     #[track_caller]
     pub fn until(&mut self, limit_seconds: u64, holds: impl Fn(&Self) -> bool) -> Duration {
         let began = self.cluster.now().monotonic;
@@ -89,7 +89,7 @@ impl ReplicatedCluster {
         self.kept.iter().filter(|(_, kept)| has(kept)).map(|((node, _), _)| node.as_str()).collect()
     }
 
-    /// How many files of copies there are.
+    /// The number of replica files.
     pub fn files(&self) -> usize {
         self.kept.values().filter(|kept| kept.seen.bytes.is_some()).count()
     }
@@ -121,7 +121,7 @@ impl ReplicatedCluster {
         volume.spec.copy_on(node).map(|_| record)
     }
 
-    /// As the agent does: it says that it uses a volume which it is let open, for as long as it has pods with claims.
+    /// Mimics the node agent: reports an attached volume in use while the node has pods with PVCs.
     fn follow_pods(&mut self, (node, handle): &(String, String), kept: &mut ReplicaState) {
         let name = format!("kubernetes.io/csi/{REPLICATED_DRIVER}^{handle}");
         let Some(object) = self.cluster.api.get(&node_key(node)) else { return };
@@ -146,7 +146,7 @@ impl ReplicatedCluster {
         }
     }
 
-    /// Says whether anything was done.
+    /// Reconciles one replica. Returns whether anything was done.
     fn look(&mut self, place: &(String, String), kept: &mut ReplicaState) -> bool {
         self.feel_legs(&place.1, &mut kept.seen);
         let (now, world) = (self.cluster.now(), self.cluster.api.world());
@@ -178,11 +178,11 @@ impl ReplicatedCluster {
         let Some(mut object) = self.cluster.api.get(&key) else { return };
         object["metadata"]["resourceVersion"] = json!(revision.to_string());
         object["status"] = json!(status);
-        // The leader may have been faster.
+        // The write may conflict with the leader's.
         let _ = self.cluster.call(Step::Update { key, subresource: Some("status"), object });
     }
 
-    /// A gate holds when nobody offers what its leg leads to.
+    /// Holds I/O on RAID members whose remote replica is no longer exported.
     fn feel_legs(&self, handle: &str, seen: &mut ObservedVolume) {
         let legs = seen.open.iter_mut().flat_map(|open| open.legs.values_mut());
         for leg in legs.filter(|leg| leg.offer.is_some()) {
@@ -238,7 +238,7 @@ impl ReplicatedCluster {
         Ok(())
     }
 
-    /// Each is there as soon as a copy was copied into it, and goes when it is told to.
+    /// Marks Allotments Ready once populated, and Erased on request.
     fn keep_allotments(&mut self) {
         for (key, it) in self.cluster.api.list(&ALLOTMENTS) {
             let phase = if it["spec"]["erase"] == true { "Erased" } else { "Ready" };

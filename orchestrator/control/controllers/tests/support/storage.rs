@@ -1,4 +1,4 @@
-//! Claims, volumes and classes for tests, and what drivers do about them.
+//! PVC, PV and StorageClass fixtures, and a fake CSI driver.
 
 use podium_types::kind::resources;
 use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
@@ -27,7 +27,7 @@ pub fn claim(name: &str, class: &str, size: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec(class, size)})
 }
 
-/// One of [`DRIVER`].
+/// A PV of [`DRIVER`].
 pub fn volume(name: &str, class: &str, size: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {
         "accessModes": ["ReadWriteOnce"], "capacity": {"storage": size}, "storageClassName": class,
@@ -35,7 +35,7 @@ pub fn volume(name: &str, class: &str, size: &str) -> Value {
     }})
 }
 
-/// The `nodeAffinity` of a volume that one node has.
+/// The `nodeAffinity` of a PV that is local to one node.
 pub fn only_on(node: &str) -> Value {
     let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]});
     json!({"required": {"nodeSelectorTerms": [term]}})
@@ -48,7 +48,7 @@ pub fn of_storage(kind: &str, name: &str, mut fields: Value) -> Value {
     fields
 }
 
-/// A class of [`DRIVER`] whose claims wait for their first pod.
+/// A WaitForFirstConsumer StorageClass of [`DRIVER`].
 pub fn late_class(name: &str) -> Value {
     of_storage(
         "StorageClass",
@@ -57,7 +57,7 @@ pub fn late_class(name: &str) -> Value {
     )
 }
 
-/// A pod that has a claim.
+/// A pod that uses a PVC.
 pub fn user(name: &str, claim: &str) -> Value {
     let mut pod = objects::pod(name, name, 100);
     pod["spec"]["volumes"] =
@@ -66,7 +66,7 @@ pub fn user(name: &str, claim: &str) -> Value {
 }
 
 impl Cluster {
-    /// The phase of a claim, and the volume that it names.
+    /// A PVC's phase and volume name.
     pub fn binding(&self, claim: &str) -> String {
         let claim = self.api.get(&claim_key(claim)).expect("a claim");
         let said = [&claim["status"]["phase"], &claim["spec"]["volumeName"]];
@@ -77,7 +77,7 @@ impl Cluster {
         object::annotation(&self.api.get(&claim_key(claim))?, SELECTED_NODE).map(str::to_owned)
     }
 
-    /// The provisioner makes the volume `for-CLAIM`, on the node that is selected if one is.
+    /// Provisions the PV `for-CLAIM`, on the selected node if there is one.
     pub fn provision(&mut self, name: &str) {
         let claim = self.api.get(&claim_key(name)).expect("a claim");
         let size = podium_types::storage::requested(&claim).to_string();
@@ -95,7 +95,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// The nodes that may open a volume.
+    /// The nodes that list a volume in `volumesAttached`.
     pub fn listing(&self, volume: &str) -> Vec<String> {
         let nodes = self.api.list(&resources::NODES).into_iter();
         let lists = |node: &Value| {
@@ -106,14 +106,14 @@ impl Cluster {
         nodes.filter(|(_, node)| lists(node)).map(|(key, _)| key.name).collect()
     }
 
-    /// A node says which volumes it has open.
+    /// Sets a node's `volumesInUse`.
     pub fn open(&mut self, node: &str, volumes: &[&str]) {
         let names: Vec<String> = volumes.iter().copied().map(unique).collect();
         self.patch(&node_key(node), Some("status"), json!({"status": {"volumesInUse": names}}));
         self.settle();
     }
 
-    /// What the scheduler has said to a pod.
+    /// The scheduler's condition message on a pod.
     pub fn verdict(&self, pod: &str) -> String {
         self.pod(pod)["status"]["conditions"][0]["message"].as_str().unwrap_or_default().to_owned()
     }

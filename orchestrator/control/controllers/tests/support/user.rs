@@ -1,4 +1,4 @@
-//! What somebody with kubectl does to a cluster in the namespace `default`, and sees of it.
+//! kubectl-style test helpers for the `default` namespace.
 
 use podium_controllers::pod::Pod;
 use podium_types::kind::resources;
@@ -9,7 +9,7 @@ use super::cluster::Cluster;
 use super::objects::{self, pod_key};
 
 impl Cluster {
-    /// Makes an object with some more fields in its spec. Nothing else has happened yet.
+    /// Creates an object with additional spec fields, without running the controllers.
     pub fn make_with(&mut self, mut object: Value, mut spec: Value) -> ObjectKey {
         object::map_of(&mut object["spec"]).append(object::map_of(&mut spec));
         let key = objects::key_of(&object);
@@ -39,7 +39,7 @@ impl Cluster {
         self.patch(&pod_key("default", pod), Some("status"), status);
     }
 
-    /// The program of a pod ends for good.
+    /// Finishes a pod with this exit code.
     pub fn exit(&mut self, pod: &str, code: i32) {
         let end = json!({"terminated": {"exitCode": code, "finishedAt": self.now().time()}});
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
@@ -65,7 +65,7 @@ impl Cluster {
         active.map(|(key, _)| key.name.clone()).collect()
     }
 
-    /// The text at a JSON pointer in each of those.
+    /// The string at a JSON pointer in each active pod.
     pub fn of_active(&self, pointer: &str) -> Vec<String> {
         let text = |pod: Value| pod.pointer(pointer)?.as_str().map(str::to_owned);
         self.active().iter().map(|name| text(self.pod(name)).unwrap_or_default()).collect()
@@ -75,7 +75,7 @@ impl Cluster {
         self.of_active("/spec/containers/0/image")
     }
 
-    /// The nodes of those pods, in order; an empty name for one that has none.
+    /// The sorted node names of the active pods; empty for an unbound pod.
     pub fn hosts(&self) -> Vec<String> {
         let mut nodes = self.of_active("/spec/nodeName");
         nodes.sort();
@@ -91,7 +91,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Lets things happen in a scrambled order, and looks after each.
+    /// Runs actions in a pseudo-random order and calls the closure after each.
     pub fn scramble(&mut self, mut look: impl FnMut(&Self)) {
         for turn in 0..1500_usize {
             self.turn(turn.wrapping_mul(2_654_435_761) >> 16);

@@ -1,4 +1,4 @@
-//! What extenders are sent, and what comes of their answers.
+//! Tests for scheduler extender requests and response handling.
 
 use std::sync::Mutex;
 
@@ -10,7 +10,7 @@ use podium_types::GroupResource;
 
 use super::*;
 
-/// Answers by the path that is called, and keeps what it was sent.
+/// Fake extenders that respond by URL path and record their requests.
 #[derive(Default)]
 struct Extenders(Mutex<Vec<(String, Value)>>);
 
@@ -45,7 +45,7 @@ async fn make(pipeline: &Pipeline, resource: &GroupResource, namespace: &str, ob
     pipeline.create(&User::admin(), &target, object.into(), &options).await.expect("created");
 }
 
-/// Makes a profile of this name with these extenders, and a pod of it.
+/// Creates a profile with these extenders, and a pod that uses it.
 async fn pod_with(pipeline: &Pipeline, name: &str, mut extenders: Value) {
     for (index, extender) in extenders.as_array_mut().into_iter().flatten().enumerate() {
         extender["name"] = json!(format!("e{index}"));
@@ -59,7 +59,7 @@ async fn pod_with(pipeline: &Pipeline, name: &str, mut extenders: Value) {
         .await;
 }
 
-/// The node of that pod, or why it has none, as soon as it says either.
+/// Creates a profile and pod, then waits for the pod's node or scheduling failure.
 async fn fate(pipeline: &Pipeline, name: &str, extenders: Value) -> String {
     pod_with(pipeline, name, extenders).await;
     let key = ObjectKey::new(resources::PODS, "default", name).storage_key();
@@ -110,8 +110,12 @@ fn extenders_filter_prioritize_and_bind_while_another_hangs() {
         let by_names = |verb| json!([{"filterVerb": verb, "nodeCacheCapable": true}]);
         let none = "0/3 nodes are available: 1 node(s) were refused by an extender, 2 warm.";
         assert_eq!(fate(&users, "none", by_names("none")).await, none);
-        assert!(fate(&users, "lied-to", by_names("invents")).await.contains("not asked about"));
-        assert!(fate(&users, "confused", by_names("nonsense")).await.contains("makes no sense"));
+        assert!(fate(&users, "lied-to", by_names("invents")).await.contains("not in the request"));
+        assert!(
+            fate(&users, "confused", by_names("nonsense"))
+                .await
+                .contains("cannot decode the response")
+        );
 
         let unbound = fate(&users, "unbound", json!([{"bindVerb": "fails"}])).await;
         assert!(unbound.contains("has failed to bind: xxx") && unbound.len() < 300, "{unbound}");

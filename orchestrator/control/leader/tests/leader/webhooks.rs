@@ -1,4 +1,4 @@
-//! What a webhook that hangs costs the controllers: its own pods, and nothing else.
+//! Tests that a hung admission webhook delays only the pods that it matches.
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -13,7 +13,7 @@ use podium_types::{GroupResource, Now, Propagation, Step};
 
 use super::*;
 
-/// Says nothing until its time is over.
+/// A webhook that hangs until its timeout.
 struct HangingWebhook {
     called: mpsc::UnboundedSender<()>,
     over: Shared<oneshot::Receiver<()>>,
@@ -31,7 +31,7 @@ impl WebhookClient for HangingWebhook {
     }
 }
 
-/// No delay is ever over, however slow the machine.
+/// A frozen clock, so that no delay expires on a slow machine.
 struct NoTimeoutEnv(Now);
 
 impl Clock for NoTimeoutEnv {
@@ -46,7 +46,7 @@ async fn make(pipeline: &Pipeline, resource: GroupResource, namespace: &str, obj
     pipeline.create(&user, &target, object.into(), &options).await.expect("created");
 }
 
-/// For all that is done to pods unless their label says no.
+/// Registers a webhook for all pod operations, with an opt-out label.
 async fn register(pipeline: &Pipeline) {
     let configuration = json!({"metadata": {"name": "hangs"}, "webhooks": [{
         "name": "hangs.example.com", "clientConfig": {"url": "https://example.com"},
@@ -68,8 +68,8 @@ fn replica_set(name: &str, replicas: usize, is_asked_about: bool) -> Value {
 }
 
 #[test]
-fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
-    // More than the driver has under way at once.
+fn hung_webhook_blocks_only_its_own_pods() {
+    // More than the driver's limit of concurrent runs.
     const HELD: usize = 70;
     let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
     let ((called, mut calls), (end, over)) = (mpsc::unbounded(), oneshot::channel());
@@ -86,7 +86,7 @@ fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
             let held = replica_set(&format!("held-{number}"), replicas, true);
             make(&users, resources::REPLICA_SETS, "default", held).await;
         }
-        // The large one asks about four of its pods.
+        // The large ReplicaSet calls the webhook for four of its pods.
         assert_eq!(calls.by_ref().take(HELD + 3).count().await, HELD + 3);
 
         make(&users, resources::REPLICA_SETS, "default", replica_set("free", 30, false)).await;
@@ -105,9 +105,9 @@ fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
 }
 
 #[test]
-fn pods_leave_dead_and_full_nodes_whatever_a_webhook_says() {
+fn taint_eviction_and_preemption_bypass_webhooks() {
     let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
-    // It can call nobody.
+    // This pipeline cannot reach any webhook.
     let pipeline = pipeline(&store);
     block_on(async {
         podium_api::bootstrap::ensure(&pipeline, &FrozenTimeEnv.servers(), 6443)

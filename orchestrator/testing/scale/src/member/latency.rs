@@ -1,4 +1,4 @@
-//! How long the API lets others wait meanwhile: a probe that creates small ConfigMaps.
+//! API write latency probe that creates small ConfigMaps.
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +14,18 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::interval;
 
-/// A ConfigMap is created this often, whether those before are there or not: a stall counts for all that come during it.
+/// Open-loop request interval, so that a stall counts for every request during it.
 const INTERVAL: Duration = Duration::from_millis(25);
 
-/// Creates ConfigMaps until it is told to stop.
+/// A running latency probe.
 pub(crate) struct Probe {
     stop: oneshot::Sender<()>,
     times: JoinHandle<Vec<Result<Duration, ApiError>>>,
 }
 
-/// How long it took to create them.
+/// ConfigMap creation latency.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Latency {
-    /// How many there were.
     pub(crate) count: usize,
     /// The median.
     pub(crate) p50: Duration,
@@ -35,15 +34,14 @@ pub(crate) struct Latency {
 }
 
 impl Probe {
-    /// Begins at once.
     pub(crate) fn start(api: &Client) -> Self {
         let (stop, stopped) = oneshot::channel();
         Self { stop, times: tokio::spawn(probe(api.clone(), stopped)) }
     }
 
-    /// Creates no more, and waits for those that are under way.
+    /// Stops the probe and waits for in-flight requests.
     pub(crate) async fn stop(self) -> anyhow::Result<Latency> {
-        // If it has ended by itself, the next line says why.
+        // If the task has already exited, the next line reports its error.
         let _ = self.stop.send(());
         let times: Result<Vec<Duration>, ApiError> = self.times.await?.into_iter().collect();
         Ok(Latency::of(times.context("create a ConfigMap")?))
@@ -68,7 +66,7 @@ async fn create(api: Client) -> Result<Duration, ApiError> {
     });
     let begun = Instant::now();
     match api.call(Step::Create { resource: resources::CONFIG_MAPS, object }).await {
-        // An API that is overloaded has taken its time all the same.
+        // Rejections for overload still count as samples.
         Err(refusal) if !refusal.may_pass() => Err(refusal),
         _ => Ok(begun.elapsed()),
     }
@@ -91,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_times_that_were_measured() {
+    fn percentiles_use_nearest_rank() {
         let percentiles = |count: u64| {
             let latency = Latency::of((1..=count).rev().map(Duration::from_millis).collect());
             (latency.p50.as_millis(), latency.p99.as_millis())

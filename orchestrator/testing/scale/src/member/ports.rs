@@ -1,6 +1,6 @@
-//! How a member is spoken to: by the shipped peers, and behind them the shipped sessions of nodes.
+//! Peer listeners of a scale test member, using the production protocol.
 //!
-//! A machine has one port for all. A member has one for the store and one for nodes, so that each has threads of its own to be counted by.
+//! A real machine has one port. Here Raft and node sessions use separate ports and threads, to measure them separately.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -37,7 +37,6 @@ use super::{MemberAddresses, id, name};
 const CLUSTER: ClusterId = ClusterId(1);
 const FORMED: &str = "this cluster is formed, and its machines are enrolled, by who measures it";
 
-/// See the module.
 pub(super) struct Ports {
     name: String,
     key: NodeKey,
@@ -51,7 +50,7 @@ pub(super) struct Ports {
     feeds: Runtime,
 }
 
-/// Answers at both.
+/// Connection handler for both ports.
 struct SessionHandler {
     voters: Voters,
     served: OnceLock<MemberServices>,
@@ -90,7 +89,7 @@ impl Ports {
         self.directory.borrow().len()
     }
 
-    /// Starts what a voter runs for its nodes, as the node program does; gives who hears them.
+    /// Starts the voter's node services, as the node daemon does, and returns the heartbeat receiver.
     pub(super) fn serve(&mut self, plane: &ControlPlane, timings: Timings) -> Arc<HeartbeatTable> {
         let _there = self.feeds.enter();
         let directory = machine_directory::follow(Arc::clone(&plane.store), &self.desk.voters);
@@ -106,7 +105,7 @@ impl Ports {
             service: NodeService::start(plane.pipeline.clone(), members, self.desk.clone()),
             board: Arc::clone(&board),
         };
-        // Nobody else sets it.
+        // Set only here.
         let _ = self.desk.served.set(served);
         let way = Arc::new(DirectTransport(self.for_nodes.clone()));
         let heart = HeartbeatSender {
@@ -196,7 +195,7 @@ impl Services for SessionHandler {
             return Box::pin(ready(()));
         };
         let Session { stream, key, remote, .. } = session;
-        // Why a session has ended, its node tells.
+        // The node reports session errors.
         if protocol == Protocol::Beat {
             let votes = self.voters.has(&key);
             return Box::pin(async move {

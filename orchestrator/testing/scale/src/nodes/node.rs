@@ -1,4 +1,4 @@
-//! One hollow node on the wire.
+//! The network client of one hollow node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use super::SharedContext;
 
 static PODS: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::PODS, None));
-/// Machines do not beat together. Nodes' numbers times this, the golden ratio, are evenly spread whichever of them are taken.
+/// The golden ratio, which spreads heartbeat phases evenly over any range of node indices.
 const PHASE: f64 = 0.618_033_988_75;
 
 pub(super) struct Node {
@@ -37,12 +37,12 @@ pub(super) struct Node {
     trunks: Arc<MuxTransport>,
     voter: Arc<AnyVoter>,
     api: RemoteClient,
-    /// Of the last changes that it was told.
+    /// The revision of the last received change.
     revision: watch::Sender<u64>,
     pods: Mutex<HashMap<Arc<str>, Stage>>,
 }
 
-/// Its network.
+/// The node's network transport.
 struct NodeConnector {
     caller: Dialer,
     site: Arc<SharedContext>,
@@ -75,7 +75,7 @@ impl Node {
         Ok(Arc::new(Self { index, site, trunks, voter, api, revision, pods }))
     }
 
-    /// Follows and beats from now on.
+    /// Starts the watch and heartbeat tasks.
     pub(super) fn live(self: &Arc<Self>) -> Vec<AbortHandle> {
         let beat = |voter| tokio::spawn(Arc::clone(self).beat(voter)).abort_handle();
         let follow = tokio::spawn(Arc::clone(self).follow()).abort_handle();
@@ -86,7 +86,7 @@ impl Node {
         *self.revision.borrow()
     }
 
-    /// Of each pod that runs here.
+    /// Returns the Deployment of each running pod.
     pub(super) fn deployments(&self) -> Vec<String> {
         let pods = self.pods();
         let running = pods.iter().filter(|(_, stage)| **stage == Stage::Running);
@@ -106,7 +106,7 @@ impl Node {
         }
     }
 
-    /// As a worker's do, the first beat goes at once, and the others whether the last was answered or not.
+    /// Sends heartbeats as a worker does: the first immediately, and the rest without waiting for responses.
     async fn beat_on(
         &self,
         voter: usize,
@@ -199,7 +199,7 @@ impl Node {
         }
     }
 
-    /// Says whether there were any.
+    /// Applies changes and returns whether there were any.
     fn take(self: &Arc<Self>, changes: Vec<Change>) -> bool {
         let (any, mut bytes) = (!changes.is_empty(), 0);
         for change in changes {
@@ -233,7 +233,7 @@ impl Node {
         }
     }
 
-    /// Until the voters have taken it.
+    /// Syncs a pod, retrying until the voters accept the update.
     async fn answer(self: Arc<Self>, key: ObjectKey, pod: Pod) {
         let now = SystemClock::default().now().time();
         while let Err(refusal) = pod.sync_by(&key, &self.api, &now).await {

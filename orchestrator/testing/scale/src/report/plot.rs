@@ -1,4 +1,4 @@
-//! A figure over the number of nodes, as SVG: the nodes on a logarithmic axis, the figure from zero, and each point with its value.
+//! SVG plot of a measurement against the node count, with a logarithmic x-axis and labeled points.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,15 +6,14 @@ use std::fmt;
 use super::number;
 
 const SIZE: (f64, f64) = (640.0, 320.0);
-/// Of what is drawn: left and right, bottom and top.
+/// Bounds of the plot area: left and right, bottom and top.
 const ACROSS: (f64, f64) = (60.0, 580.0);
 const UP: (f64, f64) = (270.0, 80.0);
 const COLOURS: [&str; 3] = ["#1f6feb", "#d1242f", "#1a7f37"];
 
-/// See the module.
 pub(super) struct Plot {
     title: &'static str,
-    /// By their names; the points in the order of their nodes.
+    /// Series by name, with points ordered by node count.
     lines: BTreeMap<String, Vec<(usize, f64)>>,
 }
 

@@ -1,4 +1,4 @@
-//! The members' processes: started, measured and disturbed, one at a time.
+//! Member processes of the soak test: startup, resource sampling and fault injection.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,14 +22,14 @@ pub(crate) const MEMBERS: usize = 3;
 const FAULT: Duration = Duration::from_secs(3);
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The API of one member, in one of its lives.
+/// API access to one run of a member process.
 #[derive(Clone)]
 pub(crate) struct ApiEndpoint {
     pub(crate) client: reqwest::Client,
     pub(crate) address: SocketAddr,
 }
 
-/// See the module.
+/// The member processes.
 pub(crate) struct MemberProcesses {
     folder: PathBuf,
     members: Vec<(SocketAddr, Vec<u8>)>,
@@ -40,7 +40,7 @@ pub(crate) struct MemberProcesses {
 }
 
 impl MemberProcesses {
-    /// With blank disks in this folder.
+    /// Starts the members with blank disks in this directory.
     pub(crate) async fn start(folder: PathBuf, seed: u64) -> anyhow::Result<Self> {
         if folder.exists() {
             fs::remove_dir_all(&folder)?;
@@ -69,7 +69,7 @@ impl MemberProcesses {
         let log = File::options().create(true).append(true).open(folder.with_extension("log"))?;
         let place =
             serde_json::to_string(&MemberConfig { index, folder, members: self.members.clone() })?;
-        // Not by its name: it may be built anew in the meantime.
+        // The binary on disk may be rebuilt during the run.
         let mut command = Command::new("/proc/self/exe");
         command.args([member::ROLE, &place]).envs([podium_init::heap::SETTINGS]).kill_on_drop(true);
         let mut process =
@@ -87,7 +87,7 @@ impl MemberProcesses {
         Ok((process, ApiEndpoint { client: client.build()?, address: greeting.address }))
     }
 
-    /// What each takes now. None may have ended by itself.
+    /// Samples each member's resource usage. Fails if one has exited.
     pub(crate) fn measure(&mut self) -> anyhow::Result<Vec<Usage>> {
         let mut all = Vec::new();
         for (index, process) in self.running.iter_mut().enumerate() {
@@ -99,7 +99,7 @@ impl MemberProcesses {
             let status = fs::read_to_string(proc.join("status"))?;
             let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
             let kibibytes = line.and_then(|it| it.split_whitespace().next()?.parse::<f64>().ok());
-            // A file may go while it is looked at.
+            // A file may be deleted during the listing.
             let files = fs::read_dir(self.folder.join(name))?.flatten();
             let disk_bytes: u64 = files.filter_map(|it| Some(it.metadata().ok()?.len())).sum();
             all.push(Usage {
@@ -111,7 +111,7 @@ impl MemberProcesses {
         Ok(all)
     }
 
-    /// One fault, and its end.
+    /// Injects one fault and then clears it.
     pub(crate) async fn disturb(&mut self) -> anyhow::Result<()> {
         let victim = self.draw(MEMBERS);
         let fault = match self.draw(5) {

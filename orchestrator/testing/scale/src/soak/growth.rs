@@ -1,7 +1,7 @@
-//! What is sampled, and whether it is flat: pure.
+//! Leak detection for the soak test.
 //!
-//! The first quarter of a run is for histories, caches and the allocator to fill. A curve is flat if its median in the last quarter is
-//! no higher than nine in ten samples of the second quarter, and a margin: so neither the teeth of snapshots nor a fault decide.
+//! The first quarter of a run is warm-up. A series is flat if its median in the last quarter is at most the second quarter's p90 plus a
+//! margin, which tolerates snapshot sawtooth and faults.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use super::member;
 /// The store's history takes six minutes to fill, which must be within the first quarter.
 const SHORTEST: Duration = Duration::from_secs(24 * 60);
 
-/// What a member takes.
+/// A member's resource usage.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
-    /// What is its own, not its program's file.
+    /// Memory, excluding the mapped binary.
     pub(crate) memory_mebibytes: f64,
     pub(crate) descriptors: f64,
     pub(crate) disk_mebibytes: f64,
 }
 
-/// One look at all.
+/// One sample of all members.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     pub(crate) members: Vec<Usage>,
-    /// How long each change since the last has taken, the shortest first.
+    /// Sorted write latencies since the previous sample.
     pub(crate) waits: Vec<Duration>,
 }
 
 /// Curves of one unit.
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
-    /// By how much one may rise: a part of what it was, and so much more.
+    /// Allowed growth: a relative and an absolute margin.
     margin: (f64, f64),
     pub(crate) curves: Vec<(String, Vec<f64>)>,
 }
@@ -61,14 +61,13 @@ pub(crate) fn charts(samples: &[Sample]) -> [Chart; 4] {
     ]
 }
 
-/// The value that so many in a hundred are below.
 pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len() * percent / 100).copied().unwrap_or_default()
 }
 
-/// Prints each curve's figures, and fails for those that rise.
+/// Prints each series' statistics, and fails if one grows.
 pub(crate) fn judge(samples: &[Sample], between: Duration) -> anyhow::Result<()> {
     let (quarter, mut rising) = (samples.len() / 4, Vec::new());
     for Chart { title, margin: (part, more), curves } in charts(samples) {
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn teeth_and_a_warm_up_are_flat_and_a_slow_leak_is_not() {
+    fn growth_check_ignores_sawtooth_and_detects_slow_leak() {
         let judged = |memory: fn(f64) -> f64| {
             let sample = |at: u32| {
                 let disk_mebibytes = f64::from(4 + at % 5 * 2);

@@ -1,7 +1,6 @@
-//! The clients, all by HTTPS: writers that miss nothing that was acknowledged, a watcher at each member, a Deployment that is rolled
-//! out again and again, and a node that says of its pods that they run and end.
+//! HTTPS load for the soak test: verifying writers, a watcher per member, repeated Deployment rollouts and a hollow node.
 //!
-//! No name is used twice, so whatever is kept by names and never let go shows.
+//! Names are never reused, which exposes leaks in maps keyed by name.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,14 +16,14 @@ use tokio::time::{Instant, interval, sleep};
 use super::cluster::{ApiEndpoint, MEMBERS};
 
 const CHANGES_A_SECOND: u32 = 100;
-/// Each waits for its answer, so together they keep the pace while a write takes up to 200 ms.
+/// Enough closed-loop writers to sustain the rate at 200 ms per write.
 const WRITERS: u32 = 20;
-/// Each has so many objects at a time, which are changed so often between their beginning and their end.
+/// Live objects per writer, and updates per object.
 const OBJECTS: u64 = 25;
 const PATCHES: u64 = 3;
-/// Then another member is asked…
+/// Timeout before trying another member.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// …and then the cluster has failed.
+/// Total timeout for a request, after which the run fails.
 const LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(100);
 const ROLLOUT: Duration = Duration::from_secs(15);
@@ -32,10 +31,9 @@ const REPLICAS: u64 = 6;
 const CORE: &str = "/api/v1/namespaces/default";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// See the module.
 pub(crate) struct Load {
     doors: watch::Receiver<Vec<ApiEndpoint>>,
-    /// For each change since the last sample, over all of its attempts.
+    /// Write latencies since the last sample, including retries.
     waits: Mutex<Vec<Duration>>,
     changes: AtomicU64,
     events: AtomicU64,
@@ -48,14 +46,14 @@ impl Load {
         Self { doors, waits, changes, events, pods }
     }
 
-    /// Makes what stays, and starts the clients. None of them ends but by an error.
+    /// Creates the permanent objects and starts the clients, which exit only on error.
     pub(crate) async fn begin(self: &Arc<Self>) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
         for (path, object) in furniture() {
             let begun = Instant::now();
             loop {
                 match self.call(0, Method::POST, &path, &object).await? {
                     (201 | 409, _) => break,
-                    // There is no namespace before somebody has led.
+                    // The namespace exists only after a leader has created it.
                     (_, answer) => ensure!(begun.elapsed() < LIMIT, "{path}: {answer}"),
                 }
                 sleep(PAUSE).await;
@@ -79,7 +77,7 @@ impl Load {
         Ok(clients)
     }
 
-    /// The shortest first.
+    /// Takes the recorded latencies, sorted.
     pub(crate) fn take_waits(&self) -> Vec<Duration> {
         let mut waits =
             std::mem::take(&mut *self.waits.lock().unwrap_or_else(PoisonError::into_inner));
@@ -87,7 +85,7 @@ impl Load {
         waits
     }
 
-    /// Whether all clients have got on as they should in this time.
+    /// Checks that all clients made enough progress during `span`.
     pub(crate) fn judge(&self, span: Duration) -> anyhow::Result<()> {
         let [changes, events, pods] =
             [&self.changes, &self.events, &self.pods].map(|it| it.load(Ordering::Relaxed));
@@ -107,7 +105,7 @@ impl Load {
         client.request(method, format!("https://{address}{path}"))
     }
 
-    /// Asks one member after the other until one has an answer that is no excuse.
+    /// Tries the members in turn until one gives a non-transient response.
     async fn call(
         &self,
         mut member: usize,
@@ -150,7 +148,7 @@ impl Load {
         };
         let (all, member) = (format!("{CORE}/{resource}"), writer as usize);
         sleep(Duration::from_secs(1) * writer / CHANGES_A_SECOND).await;
-        // What a fault has held up is made up for.
+        // Catch up on ticks that a fault delayed.
         let (mut ticks, mut count) =
             (interval(Duration::from_secs(1) * WRITERS / CHANGES_A_SECOND), 0);
         loop {
@@ -165,7 +163,7 @@ impl Load {
                 1..=PATCHES => self.call(member, Method::PATCH, &one, &object).await?,
                 _ => self.call(member, Method::DELETE, &one, &Value::Null).await?,
             };
-            // An attempt whose answer was lost may have made it, or deleted it.
+            // An attempt with a lost response may have created or deleted the object.
             let is_right = match stage {
                 0 => matches!(status, 201 | 409),
                 1..=PATCHES => {
@@ -180,7 +178,7 @@ impl Load {
         }
     }
 
-    /// Watches end by their time, and by faults.
+    /// Watches a member, reconnecting after timeouts and faults.
     async fn watch(self: Arc<Self>, member: usize) -> anyhow::Result<()> {
         let path = format!("{CORE}/configmaps?watch=true&timeoutSeconds=20");
         loop {
@@ -209,7 +207,7 @@ impl Load {
         }
     }
 
-    /// What is refused is seen again at the next look.
+    /// Acts as a hollow node. Rejected updates are retried at the next poll.
     async fn be_a_node(self: Arc<Self>) -> anyhow::Result<()> {
         loop {
             sleep(Duration::from_millis(500)).await;

@@ -1,6 +1,6 @@
-//! One member: the shipped store with its keys on a real disk, TLS to the others, the API's server, and the leader's controllers.
+//! Member process of the soak test: the encrypted production store on a real disk, peer TLS, the API server and the controllers.
 //!
-//! It says on its standard output how it is reached, takes [`MemberCommand`]s on its standard input, and ends with that.
+//! It prints its connection details, reads [`MemberCommand`]s from stdin, and exits at EOF.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -40,22 +40,22 @@ mod pki;
 /// The first word of a member's command line; its [`MemberConfig`] follows.
 pub(crate) const ROLE: &str = "soak-member";
 const CLUSTER: ClusterId = ClusterId(1);
-/// An hour as it ships, which would be half of a run in which the state grows.
+/// A short Event TTL. With the default hour, the state would grow for half of the run.
 const EVENTS_STAY: Duration = Duration::from_secs(120);
 
 static IS_CUT_OFF: AtomicBool = AtomicBool::new(false);
 static NEXT_SYNC_HANGS: AtomicBool = AtomicBool::new(false);
 
-/// Which member it is, and who the others are.
+/// A member's index and its peers.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MemberConfig {
     pub(crate) index: usize,
     pub(crate) folder: PathBuf,
-    /// Of all: the address, and an identity key that serves this run alone.
+    /// The address and per-run identity key of every member.
     pub(crate) members: Vec<(SocketAddr, Vec<u8>)>,
 }
 
-/// How its API is reached in this life.
+/// API connection details for this process.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MemberEndpoint {
     pub(crate) address: SocketAddr,
@@ -64,12 +64,12 @@ pub(crate) struct MemberEndpoint {
     pub(crate) identity_pem: String,
 }
 
-/// What it is to do to itself.
+/// A fault for the member to inject into itself.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum MemberCommand {
-    /// Whether it neither hears the others nor is heard.
+    /// Enables or disables a network partition.
     CutOff(bool),
-    /// Its next sync takes two seconds.
+    /// Delays the next fsync by two seconds.
     HangSync,
     RotateKey,
 }
@@ -134,7 +134,7 @@ async fn open(place: &MemberConfig) -> anyhow::Result<(RaftStore, Peers)> {
     let peers = Peers::start(peers(place, me, keys[place.index].clone()), door.clone()).await?;
     let keys = members.iter().map(|it| (it.id, it.public_key.clone())).collect();
     peers.pin(PinnedKeys { cluster: Some(CLUSTER), keys });
-    // The disk's thread tells each sync before it answers.
+    // The disk thread calls this hook before it completes each sync.
     let disk = OsDisk::open(&place.folder)?.timed(|_| {
         if NEXT_SYNC_HANGS.swap(false, Ordering::Relaxed) {
             std::thread::sleep(Duration::from_secs(2));
@@ -145,7 +145,7 @@ async fn open(place: &MemberConfig) -> anyhow::Result<(RaftStore, Peers)> {
     if place.index == 0 && store.status().role == Role::Blank {
         store.initialise(members).await?;
     }
-    // Nobody else sets it.
+    // Set only here.
     let _ = door.0.set(store.clone());
     Ok((store, peers))
 }
@@ -174,7 +174,7 @@ fn peers(place: &MemberConfig, me: &Member, key: NodeKey) -> podium_peer::Config
     }
 }
 
-/// The way out.
+/// Outbound Raft transport that can be partitioned.
 #[derive(Debug)]
 struct FaultyTransport(Arc<dyn Transport>);
 
@@ -192,7 +192,7 @@ impl Transport for FaultyTransport {
     }
 }
 
-/// The way in, for the store alone.
+/// Inbound Raft connection handler.
 #[derive(Default)]
 struct StoreService(OnceLock<RaftStore>);
 
@@ -235,7 +235,7 @@ impl Services for StoreService {
     }
 }
 
-/// A leader that hears no beats, and so judges nobody.
+/// Leader environment without heartbeats, so no node is ever marked unhealthy.
 struct SoakEnv;
 
 impl LeaderEnv for SoakEnv {

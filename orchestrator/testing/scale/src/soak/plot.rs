@@ -9,7 +9,7 @@ const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 100.0;
 /// Above each chart, for its title.
 const GAP: f64 = 36.0;
-/// Told apart also by who does not see all colours.
+/// A colorblind-safe palette.
 const COLOURS: [&str; 3] = ["#0072b2", "#e69f00", "#009e73"];
 
 pub(crate) fn draw(samples: &[Sample], between: Duration) -> String {
@@ -31,7 +31,7 @@ pub(crate) fn draw(samples: &[Sample], between: Duration) -> String {
     )
 }
 
-/// What is far above the usual, as the waits during a fault are, is cut at the top.
+/// Renders a chart, clipping outliers such as latencies during faults.
 fn panel(chart: &Chart, top: f64) -> String {
     let usual = chart.curves.iter().map(|(_, values)| percentile(values, 60));
     let most = (usual.fold(1.0, f64::max) * 2.0).ceil();

@@ -1,7 +1,7 @@
-//! A node's part of the built-in class `local`: the shipped [`node_task`] decides, and a file is a name with a size.
+//! Simulated node side of the `local` StorageClass: the production [`node_task`] logic over files that have only a name and a size.
 //!
-//! As on a real node, what is known of the cluster only says where to look, each deed rests on the Allotment as a voter has it, and the
-//! answer may be lost with the network or the power. Files lie on a disk of their own, which is sometimes another after a restart.
+//! As on a real node, each action is based on the Allotment read from a voter, and its report may be lost. The volume disk is sometimes
+//! replaced at a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,18 +25,18 @@ use crate::runtime::Sleep;
 
 /// The StorageClass, and the VolumeSnapshotClass.
 pub(crate) const LOCAL: &str = "local";
-/// More than users ever ask for: a node refuses by chance only, so that all is granted in the end.
+/// Larger than any total demand, so that only random failures reject a volume.
 const DISK_BYTES: u64 = 1 << 40;
 
-/// What a machine's disk for volumes has.
+/// The files on a machine's volume disk.
 #[derive(Default)]
 pub(super) struct Files {
     sizes: BTreeMap<String, u64>,
-    /// Those that were on a disk before this one.
+    /// Files that were lost with a replaced disk.
     vanished: BTreeSet<String>,
 }
 
-/// Carries out the Allotments of a node, and says what room it has, for as long as its life lasts.
+/// Reconciles a node's Allotments and reports its capacity until the node crashes.
 pub(crate) async fn keep(cluster: Cluster, number: u16, host: Host) {
     if !host.files().sizes.is_empty() && host.fails_one_in(10) {
         tracing::info!(node = number, "a new disk for volumes");
@@ -84,7 +84,7 @@ impl AllotmentReconciler {
         wanting.map(|(key, _)| key.clone()).collect()
     }
 
-    /// What an Allotment asks of this node, if anything.
+    /// Returns this node's pending task for an Allotment, if any.
     fn task(&self, name: &str, object: &Value) -> Option<(Task, Allotment)> {
         if text(object, "/spec/nodeName") != self.node {
             return None;
@@ -102,7 +102,7 @@ impl AllotmentReconciler {
         let Some((task, allotment)) = self.task(&key.name, &object) else { return };
         let done = self.carry_out(task, &key.name, &allotment);
         let status = node_task::answer(&allotment.status, task, done);
-        // Time for the power to go between the deed and its word.
+        // Leave a window for power loss between the action and its report.
         Sleep::after(drawn(10, 1_000)).await;
         if status != allotment.status {
             let patch = json!({"metadata": {"uid": uid(&object)}, "status": status});
@@ -110,7 +110,7 @@ impl AllotmentReconciler {
         }
     }
 
-    /// Gives the size afterwards, as `podium_disks` does.
+    /// Executes a task and returns the resulting size, as `podium_disks` does.
     fn carry_out(&self, task: Task, name: &str, allotment: &Allotment) -> Result<u64, String> {
         let spec = &allotment.spec;
         let size_of = |name: &str| {
@@ -142,7 +142,7 @@ impl AllotmentReconciler {
     }
 }
 
-/// The first thing about the class `local` that has not come to rest.
+/// Returns the first `local` volume state that has not converged.
 pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     rules.objects().get(&ObjectKey::new(STORAGE_CLASSES, "", LOCAL))?;
     let mut claims = rules.of("persistentvolumeclaims");
@@ -153,7 +153,7 @@ pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<
         .or_else(|| unused_file(rules, hosts))
 }
 
-/// A claim with a volume has a file of the size that it asks for, or says that this went with its disk.
+/// Checks that a bound PVC has a file of the requested size, or reports the loss of its disk.
 fn unserved(claim: &Value, hosts: &BTreeMap<u16, Host>) -> Option<&'static str> {
     let name = text(claim, "/spec/volumeName");
     if name.is_empty() || storage::class_of(claim) != LOCAL {
@@ -181,7 +181,7 @@ fn file_size(hosts: &BTreeMap<u16, Host>, name: &str) -> Option<u64> {
     hosts.values().find_map(|host| host.files().sizes.get(name).copied())
 }
 
-/// Each is ready and has its file: those that say why not are deleted by the administrator.
+/// Checks that each snapshot is ready and has its file. The simulated administrator deletes failed ones.
 fn snapshots(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     if rules.of("volumesnapshotclasses").next().is_none() {
         return Some("no VolumeSnapshotClass could be made".to_owned());
@@ -196,7 +196,7 @@ fn snapshots(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> 
     Some(format!("{key} is said to be ready and has no file"))
 }
 
-/// No policy here is `Retain`.
+/// Finds a leaked Allotment. No simulated volume uses the `Retain` policy.
 fn unused_allotment(rules: &Invariants) -> Option<String> {
     let objects = rules.objects();
     let (key, allotment) = rules.of("allotments").find(|(key, allotment)| {

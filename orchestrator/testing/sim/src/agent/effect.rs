@@ -1,4 +1,4 @@
-//! Commands that take time: each becomes a task of the node's life that changes the host and then reports.
+//! Asynchronous pod commands of the simulated agent. Each runs as a task that changes the host and reports its result.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::host::Host;
 use crate::executor;
 use crate::runtime::{Sleep, spawn};
 
-/// Starts an effect. What comes of it goes to `answers`, unless the node loses power.
+/// Starts a command. Its result goes to `answers` unless the node loses power.
 pub(super) fn start(
     host: &Host,
     answers: &UnboundedSender<(String, CommandResult)>,
@@ -115,7 +115,7 @@ impl Effect {
                 self.host.forget(&self.uid);
             }
             PodCommand::RefreshVolumes => Sleep::after(drawn(1, 20)).await,
-            // These are passed on and take no time of the pod's.
+            // These commands are forwarded and do not block the pod.
             PodCommand::ReportStatus(_) | PodCommand::Record(_) | PodCommand::DeleteObject => {}
         }
     }
@@ -178,7 +178,7 @@ impl Effect {
         }
     }
 
-    /// Some containers end by themselves: jobs well, others badly.
+    /// Simulates container exits: Jobs succeed, and other containers crash.
     async fn live(&self, instance: Instance) {
         let restart = self.pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
         let (ends, code) = match restart {
@@ -192,7 +192,7 @@ impl Effect {
         if code == 0 || self.host.fails_one_in(1) {
             self.end(instance, code);
         } else if restart != Some("Always") {
-            // Nothing fails any more, and a job ends all the same.
+            // Jobs still complete after fault injection has stopped.
             self.end(instance, 0);
         }
     }
@@ -202,7 +202,7 @@ impl Effect {
             Sleep::after(drawn(1, 10)).await;
             return self.end(instance, 137);
         }
-        // One program in eight ignores the signal; the machine has to force it.
+        // One container in eight ignores SIGTERM and must be killed.
         if executor::with(|core| core.one_in(8)) {
             return;
         }

@@ -1,7 +1,6 @@
-//! What stands for a machine's shims, containers, images, volumes and pod network.
+//! Simulated container runtime: a machine's shims, containers, images, volumes and pod network.
 //!
-//! Everything here is shared by all machines of a run in one respect only: [`RunningPods`] knows which pods run anywhere, so
-//! that a pod that runs twice is seen at once.
+//! Only [`RunningPods`] is shared between machines, to detect a pod that runs twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,7 +22,7 @@ use crate::consistency::Violation;
 use crate::executor;
 use crate::runtime::SimRuntime;
 
-/// CPU of a node, in thousandths. The workload asks for 100 to 500 for each pod.
+/// Node CPU capacity in millicores. Pods request 100 to 500.
 pub(crate) const NODE_MILLI_CPU: u64 = 4_000;
 
 /// Which node runs which pod, over all machines.
@@ -60,12 +59,12 @@ impl Host {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its disk for volumes.
+    /// Returns the machine's volume disk.
     pub(super) fn files(&self) -> MutexGuard<'_, Files> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Power was lost: nothing runs, what was on disk stays.
+    /// Simulates power loss: processes stop and disk contents remain.
     pub(crate) fn lose_power(&self) {
         let mut state = self.state();
         for uid in std::mem::take(&mut state.sandboxes).into_keys() {
@@ -74,12 +73,12 @@ impl Host {
         state.addresses.clear();
     }
 
-    /// Nothing fails by chance any more.
+    /// Disables random failures.
     pub(crate) fn calm(&self) {
         self.state().calm = true;
     }
 
-    /// Whether something that fails once in `n` times fails now.
+    /// Returns true with probability 1/`n`, unless failures are disabled.
     pub(super) fn fails_one_in(&self, n: u64) -> bool {
         !self.state().calm && executor::with(|core| core.one_in(n))
     }
@@ -142,7 +141,7 @@ impl Host {
         })
     }
 
-    /// What is left of every pod that was here.
+    /// Returns the leftover state of every pod on this host.
     pub(super) fn remains(&self) -> BTreeMap<String, RecoveredState> {
         let state = self.state();
         let of = |(uid, record): (&String, &PodRecord)| {
@@ -193,7 +192,7 @@ impl Host {
         }
     }
 
-    /// Gives a pod an address, or the one that it has. Addresses come round only after all others were given.
+    /// Returns a pod's IP, allocating one round-robin if needed.
     pub(super) fn attach(&self, uid: &str) -> IpAddr {
         let mut state = self.state();
         if let Some(address) = state.addresses.get(uid) {
@@ -206,7 +205,7 @@ impl Host {
         address
     }
 
-    /// Returns when the pod is out of every Service, or has waited for as long as it may.
+    /// Waits until the pod is drained from all Services, or the drain times out.
     pub(super) async fn withdrawn(&self, pod: &Pod) {
         let (cluster, node) = (&self.cluster, self.number);
         if let (Some(pulse), Some(store)) = (cluster.pulse(node), cluster.store(node)) {
@@ -219,12 +218,12 @@ impl Host {
         self.state().addresses.remove(uid);
     }
 
-    /// Where an instance stands.
+    /// Returns a container instance's state.
     pub(super) fn instance(&self, uid: &str, instance: &Instance) -> Option<InstanceState> {
         self.state().sandboxes.get(uid)?.instances.get(instance).cloned()
     }
 
-    /// Changes where an instance stands; false when its sandbox is gone.
+    /// Sets a container instance's state. Returns false if its sandbox is gone.
     pub(super) fn set_instance(&self, uid: &str, instance: &Instance, to: InstanceState) -> bool {
         let mut state = self.state();
         let Some(sandbox) = state.sandboxes.get_mut(uid) else { return false };
@@ -251,7 +250,7 @@ impl Host {
         }
     }
 
-    /// Ends a running instance; its exit, if it ran.
+    /// Stops an instance, and returns its exit status if it was running.
     pub(crate) fn end(
         &self,
         uid: &str,

@@ -1,4 +1,4 @@
-//! What the agent tells the API: statuses in order and only the newest, events, and the end of a pod.
+//! API writes of the simulated agent: ordered and coalesced pod statuses, Events and pod deletions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,6 @@ use crate::runtime::spawn;
 
 type PendingStatuses = Arc<Mutex<BTreeMap<String, Option<PodStatus>>>>;
 
-/// The agent's way to report.
 pub(super) struct Reports {
     access: ApiClient,
     /// By uid: the newest status that has not been sent; an entry without one means that a task is sending.
@@ -43,7 +42,7 @@ impl Reports {
         }));
     }
 
-    /// Records an event, once and without care.
+    /// Records an Event, best effort.
     pub(super) fn occurrence(&self, key: &ObjectKey, uid: &str, occurrence: LifecycleEvent) {
         let access = self.access.clone();
         let name = format!("{}.{:016x}", key.name, crate::executor::with(|core| core.random()));
@@ -80,7 +79,7 @@ fn newest(waiting: &PendingStatuses, uid: &str) -> Option<PodStatus> {
     status
 }
 
-/// Reads the pod, puts our part of the status into it, and writes it back, until that works or the pod is another.
+/// Merges the node's status fields into the pod, retrying until it succeeds or the UID changes.
 async fn write(access: &ApiClient, key: &ObjectKey, uid: &str, status: &PodStatus) {
     loop {
         let Outcome::Done { mut object, .. } =

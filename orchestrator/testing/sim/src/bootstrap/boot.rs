@@ -1,5 +1,4 @@
-//! What a machine does when it gets power, as the node program does: read the disk, meet the others, become a part of the
-//! cluster, take a place in it.
+//! Simulated machine startup, as in the node daemon: read the disk, discover peers, bootstrap or join, and register.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +20,9 @@ use crate::executor::Incarnation;
 use crate::node_watch;
 use crate::runtime::{Sleep, spawn};
 
-/// How long the program is off that has failed.
+/// Restart delay after a daemon failure.
 const AGAIN: Duration = Duration::from_secs(1);
-/// As the node waits for its place: while there is no leader, and while somebody has to act.
+/// Registration retry delays: without a leader, and while waiting for an operator.
 const RETRY: Duration = Duration::from_millis(200);
 const TAKEN: Duration = Duration::from_secs(5);
 
@@ -60,7 +59,7 @@ async fn greet(meeting: Discovery) {
     meeting.former().greet(&meeting).await;
 }
 
-/// One run of the program.
+/// Runs the bootstrap state machine once.
 async fn form(
     cluster: &Cluster,
     node: u16,
@@ -88,7 +87,7 @@ async fn form(
     Ok((meeting, standing))
 }
 
-/// Takes a member's own place, as soon as there is one to be had.
+/// Registers a member's own machine when the cluster allows it.
 pub(crate) async fn take_place(cluster: Cluster, node: u16, store: SimStore) {
     let Some(machine) = cluster.census().machine(node).cloned() else { return };
     let handle: Arc<dyn StoreHandle> = store.clone();
@@ -107,15 +106,16 @@ pub(crate) async fn take_place(cluster: Cluster, node: u16, store: SimStore) {
     }
 }
 
-/// A member gives another machine a place in the cluster.
+/// Registers a joining machine.
 pub(super) async fn give_place(
     cluster: Cluster,
     node: u16,
     machine: MachineIdentity,
 ) -> Result<JoinResponse, String> {
-    let store = cluster.store(node).ok_or("this machine gives no places; ask a voter")?;
+    let store =
+        cluster.store(node).ok_or("this machine cannot accept join requests; contact a voter")?;
     let id = cluster.census().standing(node).and_then(BootstrapState::cluster);
-    let id = id.ok_or("this machine gives no places; ask a voter")?;
+    let id = id.ok_or("this machine cannot accept join requests; contact a voter")?;
     let handle: Arc<dyn StoreHandle> = store;
     let pipeline = api_client::pipeline(&cluster, node, handle);
     let client: SharedClient = Arc::new(LocalClient::new(pipeline, &machine.name));

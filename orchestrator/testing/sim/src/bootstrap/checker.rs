@@ -1,10 +1,10 @@
-//! The rules of forming, and what they are judged by: everything that any machine has ever said or made.
+//! Safety checker for cluster bootstrap, based on all messages of all machines.
 //!
-//! - There are never two clusters: see `disks_to_spare`.
-//! - A machine accepts one set, and lets go of it only after somebody of that set has come to belong to another cluster.
-//! - Whoever proposes a set was told by all others of it that they would form it.
-//! - A store is made with a set only after all of the set have said that they accepted it.
-//! - What belongs to a cluster belongs to it for ever.
+//! - At most one cluster exists: see `disks_to_spare`.
+//! - A machine accepts one member set, and releases it only after a member joined another cluster.
+//! - A set is proposed only after all its members chose it.
+//! - A store is created only after all members accepted the set.
+//! - Cluster membership is permanent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +14,12 @@ use podium_bootstrap::{BootstrapState, ClusterId, Fingerprint, Hello, MachineIde
 struct MachineRecord {
     machine: MachineIdentity,
     node: u16,
-    /// As it was said last.
+    /// The last reported bootstrap state.
     standing: BootstrapState,
-    /// All sets that it has said it would form.
+    /// All member sets that the machine has chosen.
     choices: BTreeSet<BTreeSet<Fingerprint>>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct BootstrapChecker {
     machines: BTreeMap<Fingerprint, MachineRecord>,
@@ -41,7 +40,7 @@ impl BootstrapChecker {
         self.nodes.insert(node, key);
     }
 
-    /// The machine that a node is now.
+    /// Returns a node's current machine identity.
     pub(crate) fn machine(&self, node: u16) -> Option<&MachineIdentity> {
         self.machines.get(self.nodes.get(&node)?).map(|known| &known.machine)
     }
@@ -52,12 +51,12 @@ impl BootstrapChecker {
         (self.nodes.get(&node) == Some(key)).then_some(node)
     }
 
-    /// How a node stands, as it said last.
+    /// Returns a node's last reported bootstrap state.
     pub(crate) fn standing(&self, node: u16) -> Option<&BootstrapState> {
         self.machines.get(self.nodes.get(&node)?).map(|known| &known.standing)
     }
 
-    /// The cluster that was made.
+    /// Returns the member set of the bootstrapped cluster.
     pub(crate) fn cluster(&self) -> Option<&MemberSet> {
         self.made.values().next()
     }
@@ -84,13 +83,13 @@ impl BootstrapChecker {
         self.consoles.get(&node).map_or("", String::as_str)
     }
 
-    /// A console's line. Says whether it is another than before.
+    /// Records a console line and returns whether it changed.
     pub(crate) fn tell(&mut self, node: u16, line: Option<String>) -> bool {
         let line = line.unwrap_or_default();
         self.consoles.insert(node, line.clone()) != Some(line)
     }
 
-    /// A machine says hello.
+    /// Records and checks a hello message.
     pub(crate) fn said(&mut self, hello: &Hello) -> Result<(), String> {
         let key = hello.machine.fingerprint();
         let Some(known) = self.machines.get(&key) else { return Ok(()) };
@@ -140,7 +139,7 @@ impl BootstrapChecker {
         }
     }
 
-    /// Whether somebody of the set belongs to another cluster.
+    /// Returns whether a member of the set belongs to another cluster.
     fn is_void(&self, set: &MemberSet) -> bool {
         let elsewhere = |key| {
             let cluster = self.machines.get(key).and_then(|known| known.standing.cluster());
@@ -161,7 +160,7 @@ impl BootstrapChecker {
         Ok(())
     }
 
-    /// A machine makes its store with a set.
+    /// Records and checks the creation of a store.
     pub(crate) fn makes(&mut self, node: u16, set: &MemberSet) -> Result<(), String> {
         let me = self.nodes.get(&node);
         for (key, machine) in set.machines.iter().filter(|(key, _)| Some(*key) != me) {
@@ -184,8 +183,7 @@ impl BootstrapChecker {
         }
     }
 
-    /// The clusters of which somebody who runs has accepted the set and somebody has not, while the proposer is off; each is
-    /// told once.
+    /// Counts member sets that are newly found partly accepted while their proposer is down.
     pub(crate) fn newly_half_accepted(&mut self, running: &[u16]) -> usize {
         let accepted = |known: &MachineRecord| match &known.standing {
             BootstrapState::Blank { accepted: Some(set) } => Some(set.clone()),
@@ -207,8 +205,7 @@ impl BootstrapChecker {
         found.into_iter().filter(|cluster| self.half_accepted.insert(*cluster)).count()
     }
 
-    /// Nodes whose accepted set can never be complete by what machines may do: a disk of it is gone, or a machine of it has
-    /// accepted another.
+    /// Returns the nodes whose accepted set can never complete, because a member lost its disk or accepted another set.
     pub(crate) fn stuck(&self) -> BTreeSet<u16> {
         let stuck = |key: &Fingerprint| {
             let Some(BootstrapState::Blank { accepted: Some(set) }) =

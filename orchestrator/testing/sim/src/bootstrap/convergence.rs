@@ -1,10 +1,9 @@
-//! What must be true when all is mended: there is one cluster of which everybody is a part, or consoles say why not.
+//! Liveness check for bootstrap: after all faults end, every machine is in one cluster or its console reports one of these reasons.
 //!
-//! The reasons are those that `podium_bootstrap` names:
-//! - a set was accepted by some, and a disk of it was replaced before all had accepted it;
-//! - with more machines than expected, two sets were accepted by some each, and overlap;
-//! - a cluster has lost the disks of most of its members, and cannot take anybody in;
-//! - a new disk has the name of a machine that the cluster knows.
+//! - A disk of a partly accepted member set was replaced.
+//! - Two overlapping sets were each partly accepted.
+//! - The cluster lost the disks of a majority.
+//! - A new disk has the name of a known machine.
 
 use std::time::Duration;
 
@@ -21,10 +20,10 @@ use crate::run::check;
 use crate::runtime::{SimRuntime, Sleep};
 use crate::workload::Clients;
 
-/// How long machines may take to become what they become.
+/// Time allowed for convergence.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Waits until everybody has become what they can, and proves that the cluster works, if there is one.
+/// Waits for convergence, and checks that any resulting cluster works.
 pub(super) async fn wait(cluster: &Cluster) -> Result<(), Violation> {
     let deadline = executor::with(|core| core.now()) + LIMIT;
     loop {
@@ -45,7 +44,7 @@ pub(super) fn all_are_members(cluster: &Cluster) -> bool {
     cluster.numbers().iter().all(member)
 }
 
-/// Whether there is a cluster that can take anybody in.
+/// Returns whether a cluster with quorum exists.
 pub(super) fn has_cluster(cluster: &Cluster) -> bool {
     let census = cluster.census();
     census.cluster().is_some_and(|set| has_quorum(set, &members(&census, set)))
@@ -63,7 +62,7 @@ fn has_quorum(set: &MemberSet, members: &[u16]) -> bool {
     members.len() * 2 > set.machines.len()
 }
 
-/// The first thing that has not come to its end.
+/// Returns the first state that has not converged.
 fn unrest(census: &BootstrapChecker, numbers: &[u16]) -> Option<String> {
     let made = census.cluster().map(|set| (set, members(census, set)));
     match made.filter(|(_, members)| !members.is_empty()) {
@@ -75,7 +74,7 @@ fn unrest(census: &BootstrapChecker, numbers: &[u16]) -> Option<String> {
     }
 }
 
-/// Nobody is a member: then some have accepted what can never be complete, and say so.
+/// Without a cluster, checks that some machines report a member set that cannot complete.
 fn unformed(census: &BootstrapChecker, numbers: &[u16]) -> Option<String> {
     let stuck = census.stuck();
     if stuck.is_empty() {
@@ -94,7 +93,7 @@ fn unformed(census: &BootstrapChecker, numbers: &[u16]) -> Option<String> {
     })
 }
 
-/// What keeps a node from being a part of the cluster, unless that is a reason and its console says so.
+/// Describes a node that is outside the cluster without reporting a valid reason.
 fn apart(census: &BootstrapChecker, set: &MemberSet, node: u16, quorum: bool) -> Option<String> {
     let machine = census.machine(node)?;
     let line = census.console(node);
@@ -121,7 +120,7 @@ fn apart(census: &BootstrapChecker, set: &MemberSet, node: u16, quorum: bool) ->
     (!fine).then(|| format!("node {node} is no part of the cluster: {line}"))
 }
 
-/// Every member takes writes and reads.
+/// Checks that every member serves reads and writes.
 async fn prove(cluster: &Cluster) -> Result<(), Violation> {
     let members = {
         let census = cluster.census();

@@ -1,4 +1,4 @@
-//! One life's sessions with the other machines: what it says, and what it hears.
+//! Simulated peer discovery sessions of one boot.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,15 +20,15 @@ use crate::fault::Fault;
 use crate::network::Work;
 use crate::runtime::{SimRuntime, SimWatch, Sleep, spawn};
 
-/// Before an address that did not answer is tried again.
+/// Range of the reconnect delay.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// A place takes some writes of the cluster.
+/// Join timeout, which covers several cluster writes.
 const PLACE: Duration = Duration::from_secs(16);
 
 type Sender<T> = <SimWatch as Watch>::Sender<T>;
 
-/// See the module. Clones are the same.
+/// A node's discovery sessions. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Discovery(Arc<Shared>);
 
@@ -43,7 +43,7 @@ struct Shared {
     hearing: Mutex<HelloTracker>,
 }
 
-/// What was heard; apart, because the former has it.
+/// The received hellos, shared with the bootstrap state machine.
 #[derive(Clone)]
 struct ReceivedHellos(Arc<Sender<Hellos>>);
 
@@ -64,7 +64,7 @@ impl Discovery {
         &self.0.former
     }
 
-    /// Keeps a session to each other node, for as long as the life lasts.
+    /// Maintains a session to every other node until this node crashes.
     pub(super) fn begin(&self) {
         self.0.former.listen(Arc::new(self.0.heard.clone()));
         for other in self.0.cluster.numbers().into_iter().filter(|other| *other != self.0.node) {
@@ -72,7 +72,7 @@ impl Discovery {
         }
     }
 
-    /// Says hello to a node, and hears its answer, again and again.
+    /// Exchanges hellos with a node repeatedly.
     async fn ask(self, other: u16) {
         let mut said = self.0.said.subscribe();
         loop {
@@ -109,7 +109,7 @@ impl Discovery {
         self.0.heard.0.send_if_modified(|heard| hearing.hear(heard, frame, asked, now));
     }
 
-    /// Asks the machine with this key something; the answer is lost if it is not there any more.
+    /// Sends a request to the machine with this key. It gets no response if the machine is gone.
     async fn call<T: Send + 'static>(
         &self,
         to: Fingerprint,

@@ -1,4 +1,4 @@
-//! What a simulated machine stands on.
+//! Simulated environment for the bootstrap state machine.
 
 use std::io;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! A cluster of which not every machine is a member lives on: its members take reads and writes, workers follow what is theirs,
-//! machines fail, workers leave and others come in their place, and nobody forms a cluster again.
+//! Post-bootstrap simulation with workers: reads, writes, failures and worker replacement must never cause a second bootstrap.
 //!
-//! Where no cluster could be formed, or it has lost most of its members, machines fail all the same and stay what they are.
+//! Without a cluster or its quorum, faults are still injected and machines must keep their state.
 
 use std::time::Duration;
 
@@ -22,17 +21,16 @@ use crate::run::check;
 use crate::runtime::{Sleep, spawn_in};
 use crate::workload::Clients;
 
-/// The mean time between two steps: twice a store's, for half as many of them.
+/// Mean step interval: twice that of a store run, with half as many steps.
 const STEP: Duration = Duration::from_millis(440);
 /// One step in this many is a fault, and as often a machine is exchanged.
 const FAULT_ONE_IN: u64 = 24;
 const EXCHANGE_ONE_IN: u64 = 120;
-/// How long a machine is off that is exchanged, and how long it then takes the operator to have the one before it forgotten: by
-/// then nobody is about to bind a pod to its Node.
+/// Downtime of a replaced machine, and the delay before its objects are deleted, by when no pod binding is pending.
 const OFF: Duration = Duration::from_secs(8);
 const FORGET: (Duration, Duration) = (Duration::from_secs(45), Duration::from_secs(75));
 
-/// Lives for as long as a store's run of so many steps lasts; in the end all is mended.
+/// Runs for the duration of a store run of `steps`, and then clears all faults.
 pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation> {
     let mut nemesis = Nemesis::sparing(cluster.clone());
     let (clients, tenants) = (Clients::new(cluster.clone()), Tenants::new(cluster.clone()));
@@ -59,9 +57,7 @@ pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation>
     check(cluster)
 }
 
-/// A machine gets a blank disk, and an operator has the cluster forget what it was before.
-///
-/// Never so many that blank machines could form a cluster of their own, and never so that a cluster loses its quorum.
+/// Replaces a machine's disk and deletes its old objects, unless that could lose quorum or allow a second cluster.
 fn exchange(cluster: &Cluster) {
     let numbers = cluster.numbers();
     let node = numbers[pick(numbers.len())];
@@ -86,13 +82,13 @@ fn exchange(cluster: &Cluster) {
     });
 }
 
-/// Has the cluster forget the machine that was in a node, so that the one which is there now may have its name.
+/// Deletes the old Node and Machine, so that the replacement can use the name.
 async fn forget(cluster: Cluster, node: u16) {
     if cluster.census().standing(node).and_then(BootstrapState::cluster).is_some() {
         return;
     }
     let access = ApiClient::new(cluster.clone(), FIRST_CLIENT + 1, podium_api::User::admin());
-    // By their uids of now, so that a second try does not meet the objects of the machine that comes after it.
+    // UID preconditions keep a retry from deleting the replacement's objects.
     let requests = [resources::NODES, resources::MACHINES].map(|resource| {
         let key = ObjectKey::new(resource, "", name_of(node));
         let uid = cluster

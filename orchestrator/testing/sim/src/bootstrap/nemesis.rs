@@ -1,4 +1,4 @@
-//! What goes wrong while machines form a cluster: much, and for a short time, because forming takes seconds.
+//! Fault injector for bootstrap. Faults are frequent and short, because bootstrap takes seconds.
 
 use std::time::Duration;
 
@@ -23,17 +23,17 @@ impl Nemesis {
         Self { cluster, spare }
     }
 
-    /// One that replaces no disks.
+    /// Creates an injector that never replaces disks.
     pub(super) fn sparing(cluster: Cluster) -> Self {
         Self { cluster, spare: 0 }
     }
 
-    /// When every fault has ended that has begun by now.
+    /// Returns the maximum fault duration.
     pub(super) fn longest() -> Duration {
         LASTS.1
     }
 
-    /// Does one thing.
+    /// Injects one random fault.
     pub(super) fn strike(&mut self) {
         let numbers = self.cluster.numbers();
         let (one, other) = (numbers[pick(numbers.len())], numbers[pick(numbers.len())]);

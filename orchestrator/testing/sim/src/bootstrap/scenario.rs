@@ -1,4 +1,4 @@
-//! Machines are switched on one after the other, much goes wrong, all is mended, and then there is one cluster or a reason.
+//! Bootstrap scenario: machines boot at different times under faults, and must then form one cluster or report why not.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::runtime::Sleep;
 
 /// Steps while machines form.
 const STEPS: u64 = 150;
-/// The mean time between two of them.
+/// Mean step interval.
 const STEP: Duration = Duration::from_millis(200);
 /// One step in this many is a fault.
 const FAULT_ONE_IN: u64 = 4;
-/// A machine is switched on within so long after the first.
+/// Maximum boot delay after the first machine.
 const LATE: Duration = Duration::from_secs(20);
 
-/// Runs the story. Says whether all nodes are members in the end, so that the store's load can go on.
+/// Runs the scenario. Returns whether all nodes became members, so that the store workload can follow.
 pub(crate) async fn form(cluster: &Cluster) -> Result<bool, Violation> {
     let began = executor::with(|core| core.now());
     let mut off: Vec<(Duration, u16)> = cluster

@@ -1,6 +1,4 @@
-//! Those whose pods run on workers: they make pods, bind them, give them ConfigMaps and Secrets, and take all of it away.
-//!
-//! There are no controllers and no agents in these runs: only what the API keeps, and what workers are told of it.
+//! Workload for worker watch caches: creates, binds and deletes pods with ConfigMaps and Secrets. These runs have no controllers or agents.
 
 use podium_api::User;
 use podium_bootstrap::BootstrapState;
@@ -18,7 +16,6 @@ use crate::runtime::spawn_in;
 
 const NAMESPACE: &str = "default";
 
-/// See the module.
 #[derive(Clone)]
 pub(super) struct Tenants {
     cluster: Cluster,
@@ -36,7 +33,7 @@ impl Tenants {
         let tenants = self.clone();
         drop(spawn_in(Incarnation::HARNESS, async move {
             if let Some(request) = tenants.draw() {
-                // That it is refused, or that nobody knows what became of it, is all the same.
+                // The outcome does not matter.
                 drop(tenants.access.call(request).await);
             }
         }));
@@ -64,7 +61,7 @@ impl Tenants {
         }
     }
 
-    /// Some object, as the established history has it.
+    /// Picks a random object from the canonical history.
     fn some(
         &self,
         resource: &GroupResource,
@@ -130,7 +127,7 @@ fn service() -> Value {
     json!({ "spec": { "selector": { "app": "any" }, "ports": [{ "port": 80 }] } })
 }
 
-/// Most pods share what they refer to with others.
+/// Builds a pod. Most pods share their referenced objects.
 fn pod() -> Value {
     let volume = |number: u64| {
         let name = format!("volume-{number}");

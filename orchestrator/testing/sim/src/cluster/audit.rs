@@ -1,4 +1,4 @@
-//! A watcher of everything on each member: what it is told becomes, or must agree with, the history.
+//! Audit watcher on each member. Its events establish the canonical history or must match it.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use super::{Cluster, SimStore};
 use crate::consistency::{KeyChange, Violation};
 use crate::runtime::Sleep;
 
-/// How long an auditor waits that fell behind.
+/// Retry delay after the watcher falls behind.
 const AGAIN: Duration = Duration::from_millis(10);
-/// And one of a member that has nothing of the store that there is now.
+/// Retry delay on a member from an earlier recovery epoch.
 const PAST: Duration = Duration::from_secs(1);
 
-/// Watches a store for as long as its life lasts.
+/// Watches a store until its node crashes.
 pub(super) async fn audit(cluster: Cluster, node: u16, store: SimStore) {
     let who = format!("node {node}");
     loop {

@@ -1,4 +1,4 @@
-//! What a node does when it gets power: open the store on its disk, join or found the cluster, serve.
+//! Simulated node startup: opens the store, bootstraps or joins the cluster, and serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +24,13 @@ use crate::runtime::{Sleep, spawn, spawn_in};
 use crate::upgrade;
 use crate::voters;
 
-/// How long a node waits before it opens a store again that would not open.
+/// Retry delay after the store fails to open.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Between two keys: so often that faults meet rotations.
+/// Key rotation interval, short enough for faults to hit rotations.
 const KEY_LIFE: Duration = Duration::from_secs(10);
 
-/// Starts everything that belongs to a life.
+/// Starts all tasks of one boot.
 pub(super) fn start(cluster: Cluster, life: Incarnation) {
     drop(spawn_in(life, async move { run(cluster, life).await }));
 }
@@ -42,7 +42,7 @@ async fn run(cluster: Cluster, life: Incarnation) {
     }
     match cluster.setup.load {
         WorkloadKind::Forming => {
-            // Nobody speaks to the store of a machine that is no member.
+            // A worker's store receives no Raft messages.
             if !bootstrap::boot::run(&cluster, life, &store).await {
                 return;
             }
@@ -73,7 +73,7 @@ async fn run(cluster: Cluster, life: Incarnation) {
     audit::audit(cluster, life.node, store).await;
 }
 
-/// What the node program runs beside the store.
+/// Starts the node daemon's components on top of the store.
 fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
     let pulse = Heartbeats::default();
     cluster.hear_with(node, &pulse);
@@ -94,8 +94,7 @@ fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
     }
 }
 
-/// Gives the cluster keys for tokens, as every voter does, so that its pods have what pods have. Nobody asks for a token here, so it does
-/// not matter what the keys are.
+/// Stores placeholder token signing keys, so that pods get their usual volumes. No token is ever requested.
 async fn give_keys(store: SimStore) {
     while !tokens::are_given(&store.local()) {
         let transaction = Transaction {
@@ -110,14 +109,14 @@ async fn give_keys(store: SimStore) {
     }
 }
 
-/// Who has no key yet gets its first, over what it has written in the clear.
+/// Rotates the store key periodically. The first rotation encrypts a plaintext store.
 async fn rotate(store: SimStore) {
     loop {
         Sleep::after(KEY_LIFE).await;
         if store.status().stopped.is_some() {
             return;
         }
-        // A disk that is full takes it the next time.
+        // On a full disk, the next rotation retries.
         let _ = store.rotate_key(0, 0).await;
     }
 }
@@ -127,8 +126,7 @@ fn random(bytes: &mut [u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Opens the store, again and again while the disk has no room for it. A store that will not open for another reason
-/// although the others are well is a finding.
+/// Opens the store, retrying while the disk is full. Any other failure in a healthy cluster is a violation.
 async fn open(cluster: &Cluster, life: Incarnation) -> Option<SimStore> {
     let disk = cluster.disk(life.node)?;
     let mut config = Config::new(cluster.member(life.node));
@@ -154,7 +152,7 @@ async fn open(cluster: &Cluster, life: Incarnation) -> Option<SimStore> {
     }
 }
 
-/// A blank member founds the cluster with the others; the same set from everyone.
+/// Bootstraps the cluster from a blank member, with the same member set on every node.
 async fn found(cluster: &Cluster, store: &SimStore) {
     while store.status().role == Role::Blank && cluster.founding() {
         if store.initialise(cluster.members()).await.is_ok() {

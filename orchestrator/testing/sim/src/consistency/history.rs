@@ -12,9 +12,8 @@ use super::{Violation, same_record, shown};
 /// One change of one key, as a watcher delivers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// The key.
     pub key: Arc<str>,
-    /// What it holds now; `None` when it was removed.
+    /// The new value; `None` for a deletion.
     pub value: Option<Bytes>,
 }
 
@@ -27,18 +26,18 @@ pub(crate) struct KeyState {
     pub(crate) version: u64,
 }
 
-/// What happened, revision by revision.
+/// The changes of each revision.
 #[derive(Default)]
 pub struct History {
-    /// Nothing is known of what was before this revision: a store that was founded anew began with it.
+    /// The base revision after a forced recovery. Earlier revisions are unknown.
     start: u64,
-    /// Those behind the start.
+    /// The revisions after `start`.
     revisions: Vec<Vec<KeyChange>>,
     transactions: u64,
     keys: BTreeMap<Arc<str>, BTreeMap<u64, Option<KeyState>>>,
     /// Where each unique value was put; values are unique to a transaction.
     puts: BTreeMap<Bytes, u64>,
-    /// Told by a watcher that began behind the end, from a snapshot: they count once what lies between is known.
+    /// Revisions delivered ahead of a gap, by a watcher that started from a snapshot.
     early: BTreeMap<u64, (String, Vec<KeyChange>)>,
 }
 
@@ -49,7 +48,7 @@ impl History {
         self.start + self.revisions.len() as u64
     }
 
-    /// The revision with which the store began that there is now.
+    /// Returns the base revision of the current recovery epoch.
     pub(crate) fn start(&self) -> u64 {
         self.start
     }
@@ -99,7 +98,7 @@ impl History {
         verdict
     }
 
-    /// Forgets what was behind a revision.
+    /// Discards everything after a revision.
     pub(super) fn cut(&mut self, revision: u64) {
         self.revisions.truncate(revision.saturating_sub(self.start) as usize);
         self.puts.retain(|_, put| *put <= revision);
@@ -110,7 +109,7 @@ impl History {
         });
     }
 
-    /// Goes on with what a survivor has, which had everything up to a revision: that must be there still, unless it was changed later.
+    /// Restarts the history from a recovery survivor's view, which must include everything up to `had`.
     pub(super) fn begin(&mut self, who: &str, view: &View, had: u64) -> Result<(), Violation> {
         let differs = |(key, known): &(&Arc<str>, &KeyState)| {
             let record = view.get(key).filter(|record| record.mod_revision.0 <= had);

@@ -1,4 +1,4 @@
-//! What somebody was told, to be held against the history once that reaches far enough.
+//! Client observations, checked once the canonical history reaches their revision.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use super::history::{History, KeyChange, describe};
 use super::{Violation, same_record};
 
 pub(super) enum Observation {
-    /// This transaction is what happened at the revision.
+    /// The transaction was committed at the revision.
     Committed { who: String, transaction: Transaction },
-    /// This guard failed at some revision between the two.
+    /// The precondition failed at some revision in the range.
     Refused {
         who: String,
         transaction: Transaction,
@@ -49,7 +49,7 @@ impl Observation {
                         transaction.id
                     )));
                 };
-                // How many bytes there were is not part of the history.
+                // Size preconditions cannot be checked against the history.
                 let Some(key) = guard.key() else { return Ok(()) };
                 let explained = history.moments(key, *from, *to).into_iter().any(|at| {
                     !holds(guard, at, history) && is_record(key, current.as_deref(), at, history)

@@ -1,4 +1,4 @@
-//! The store's `Disk` on the simulated one.
+//! Implementation of the store's `Disk` trait for the simulated disk.
 
 use std::fmt;
 use std::future::pending;
@@ -16,12 +16,12 @@ use crate::executor;
 use crate::fault::Fault;
 use crate::runtime::Sleep;
 
-/// What a changing operation takes that only reaches the page cache.
+/// Latency of a write to the page cache.
 const WRITE: Duration = Duration::from_micros(20);
-/// The range of what a sync takes on a healthy drive.
+/// Range of fsync latency on a healthy drive.
 const SYNC: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(3));
 
-/// What Linux says when a process has as many open files as it may (`EMFILE`).
+/// The errno `EMFILE`.
 const TOO_MANY_FILES: i32 = 24;
 
 /// An open file of a simulated disk.

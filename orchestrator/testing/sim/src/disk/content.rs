@@ -1,7 +1,5 @@
-//! The bytes of a file, without the zeros at its end: a reserved log segment of megabytes costs nothing here.
-//!
-//! What was written is kept as it came and shared by what programs read and what is durable, so that no byte is copied on its way to
-//! the plate.
+//! Sparse file contents for the simulated disk, so that preallocated log segments use no memory. The visible and durable versions share
+//! their buffers.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +12,9 @@ const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Default)]
 pub(super) struct Content {
-    /// By where they begin. None is empty, and no two overlap; between them are zeros.
+    /// Non-empty, non-overlapping extents by offset. Gaps read as zeros.
     pieces: BTreeMap<usize, Bytes>,
-    /// Everything behind this is zeros. No piece goes further.
+    /// The offset after which all bytes are zero.
     stored: usize,
     /// Never less than `stored`.
     length: usize,
@@ -75,7 +73,7 @@ impl Content {
         self.length = self.length.min(length);
     }
 
-    /// Makes zeros of all between two places.
+    /// Zeroes a byte range.
     fn clear(&mut self, start: usize, end: usize) {
         while let Some((&at, piece)) = self.pieces.range(..end).next_back() {
             let piece_end = at + piece.len();
@@ -99,7 +97,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Where the file ends at least after this change, if it makes files longer.
+    /// Returns the minimum file length after this change.
     pub(super) fn end(&self) -> usize {
         match self {
             Self::Write { offset, bytes } => offset + bytes.len(),
@@ -116,8 +114,7 @@ impl Change {
         }
     }
 
-    /// The part of a write that reached the plate, when the power went in its middle: some prefix of it, or all but a
-    /// prefix. Nothing else can be half done.
+    /// Tears a write, keeping a random prefix or suffix. Other changes are atomic.
     pub(super) fn tear(self, core: &Core) -> Option<Self> {
         let Self::Write { offset, bytes } = self else { return None };
         let mut cut = usize::try_from(core.below(bytes.len() as u64)).unwrap_or(0);
@@ -140,7 +137,7 @@ mod tests {
 
     use super::{Change, Content};
 
-    /// What the file holds if every byte is kept for itself; the length and how much may differ from zero are those of `Content`.
+    /// Reference model: applies the changes to a plain byte vector.
     fn plain(changes: &[Change]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for change in changes {
@@ -168,7 +165,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(
+        fn sparse_content_matches_plain_model(
             changes in proptest::collection::vec(change(), 0..20),
             offset in 0..100_usize,
             length in 0..100_usize,

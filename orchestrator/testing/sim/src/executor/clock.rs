@@ -7,14 +7,14 @@ use podium_types::Now;
 /// 2026-01-01T00:00:00Z in seconds: where wall clocks begin when nothing is wrong with them.
 const WALL_EPOCH_SECONDS: i64 = 1_767_225_600;
 
-/// What a node reads as time, as a function of virtual time.
+/// A node's clocks, as a function of virtual time.
 #[derive(Clone, Debug)]
 pub struct NodeClock {
     /// Virtual instant of the boot.
     booted: Duration,
     /// Parts per million that the monotonic clock is fast (or slow).
     drift_ppm: i32,
-    /// What is added to virtual time to make the wall clock, in milliseconds.
+    /// Wall clock offset from virtual time, in milliseconds.
     wall_offset_ms: i64,
 }
 
@@ -31,8 +31,7 @@ impl NodeClock {
         Self { booted, drift_ppm: drift_ppm.clamp(-500_000, 500_000), wall_offset_ms }
     }
 
-    /// Monotonic time of the node at virtual time `now`: since its boot, one hour in, so that nothing takes zero for the
-    /// beginning of time.
+    /// Returns the node's monotonic time. It starts at one hour, so that code cannot rely on a zero origin.
     #[must_use]
     pub fn monotonic(&self, now: Duration) -> Duration {
         Duration::from_secs(3_600) + self.scale(now.saturating_sub(self.booted))
@@ -59,7 +58,7 @@ impl NodeClock {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(milliseconds);
     }
 
-    /// Sets the wall clock right.
+    /// Resets the wall clock offset.
     pub fn correct(&mut self) {
         self.wall_offset_ms = 0;
     }

@@ -13,7 +13,7 @@ use super::Incarnation;
 const MAIN: u64 = u64::MAX;
 const THAW: u64 = u64::MAX - 1;
 
-/// What runs next.
+/// The next future to poll.
 pub(super) enum NextTask {
     /// The harness's main future.
     Main,
@@ -66,7 +66,7 @@ impl ReadyQueue {
     }
 }
 
-/// Wakes something that tolerates being polled twice.
+/// A waker that tolerates duplicate wake-ups.
 struct UnconditionalWaker {
     id: u64,
     ready: Arc<ReadyQueue>,
@@ -118,7 +118,7 @@ struct Task {
     state: Arc<TaskWaker>,
 }
 
-/// All tasks. An id is a slot and the generation of its use, so a late waker of a finished task wakes nobody.
+/// All tasks. An ID combines a slot and a generation, so stale wakers have no effect.
 #[derive(Default)]
 pub(super) struct TaskTable {
     slots: Vec<Slot>,

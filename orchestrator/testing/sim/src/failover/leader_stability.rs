@@ -1,7 +1,6 @@
-//! How long nobody can write when a leader goes, and what must not make it go.
+//! Leader failover time and leader stability checks.
 //!
-//! A writer at each node that stays sends one write after the other. A leader that loses power is silent, as a machine without power is,
-//! and refuses nothing. The [`crate::consistency`] is not asked here: other runs do that.
+//! Each surviving node runs a sequential writer. A failed leader drops messages silently. These runs do not use the [`crate::consistency`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,20 +17,20 @@ use crate::planted_bugs::PlantedBugs;
 use crate::recovery::{until, write};
 use crate::runtime::{Sleep, spawn_in};
 
-/// Between an answer and the next write, when the leader goes and when it stays.
+/// Write intervals for failover runs and for stability runs.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
-/// How long the writers have written when the leader goes; the moment is drawn.
+/// Range of the warm-up before the leader stops.
 const BEFORE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
-/// What is answered that was sent so long after, another leader has answered.
+/// A write sent this long after the stop can only be acknowledged by a new leader.
 const AFTER: Duration = Duration::from_millis(100);
-/// How long all goes badly that must not depose a leader.
+/// Duration of the faults in a stability run.
 const TROUBLE: Duration = Duration::from_secs(60);
 /// How long a disk stalls.
 const STALL: Duration = Duration::from_secs(2);
-/// The processor is taken away for so long at a time, and then left for 7/3 of that: 30 % are stolen.
+/// Range of each CPU steal. It is followed by 7/3 as much run time, for 30% steal.
 const STOLEN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
 
-/// Says how long the slowest writer waited; or, if the leader had to stay, how long it did.
+/// Returns the longest write outage, or the length of a stability run.
 pub(super) fn prove(
     seed: u64,
     nodes: u16,
@@ -93,7 +92,7 @@ async fn story(cluster: &Cluster, guarantee: Guarantee) -> Result<Duration, Viol
     Ok(waits.into_iter().max().unwrap_or_default())
 }
 
-/// The last in which anybody has voted.
+/// Returns the highest term of any member.
 fn term(cluster: &Cluster) -> Option<u64> {
     let stores = cluster.numbers().into_iter().filter_map(|node| cluster.store(node));
     stores.map(|store| store.standing().term).max()
@@ -103,7 +102,7 @@ fn now() -> Duration {
     executor::with(|core| core.now())
 }
 
-/// Writes until something is answered that was sent after `end`; gives the longest time between two answers.
+/// Writes until a request sent after `end` succeeds, and returns the longest gap between responses.
 async fn longest_wait(
     cluster: &Cluster,
     node: u16,
@@ -127,7 +126,7 @@ async fn longest_wait(
     Ok(longest)
 }
 
-/// Nothing comes from it any more, not even a refusal.
+/// Powers a node off so that connections time out instead of being refused.
 fn cut_power(cluster: &Cluster, node: u16) {
     for other in cluster.numbers() {
         cluster.network().cut(node, other);
@@ -136,7 +135,7 @@ fn cut_power(cluster: &Cluster, node: u16) {
     cluster.crash(node);
 }
 
-/// As a machine does that is shut down.
+/// Transfers leadership, as at shutdown.
 async fn hand_over(cluster: &Cluster) {
     let Some((life, store)) =
         cluster.leader().and_then(|leader| Some((cluster.life(leader)?, cluster.store(leader)?)))
@@ -145,14 +144,14 @@ async fn hand_over(cluster: &Cluster) {
     };
     let asked = spawn_in(life, async move {
         if let Some(heir) = store.roll().and_then(|roll| roll.heir()) {
-            // If it cannot be asked, the writers wait too long.
+            // A failure shows up as a long write outage.
             let _ = store.hand_over(heir).await;
         }
     });
     drop(asked.await);
 }
 
-/// Lets disks stall and steals processors; the leader of before must lead afterwards, in the same term.
+/// Injects disk stalls and CPU steal, and checks that the leader and term are unchanged.
 async fn stay(cluster: &Cluster) -> Result<Duration, Violation> {
     let (before, end) = (term(cluster), now() + TROUBLE);
     let numbers = cluster.numbers();

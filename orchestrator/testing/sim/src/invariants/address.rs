@@ -1,4 +1,4 @@
-//! No address is held by two at one time: cluster IPs by services, pod addresses by pods, pod ranges by nodes.
+//! Uniqueness invariant for cluster IPs, pod IPs and node pod CIDRs.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Change, is_over, text};
 
-/// Who holds which address.
+/// The owner of each address.
 #[derive(Default)]
 pub(super) struct Addresses {
     held: BTreeMap<String, ObjectKey>,

@@ -1,4 +1,4 @@
-//! No pod is bound twice, and no node is given more than it has.
+//! Scheduling invariants: no pod is bound twice and no node is overcommitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ const NODES: GroupResource = GroupResource::new("", "nodes");
 /// Where each pod was bound, and which pods each node has.
 #[derive(Default)]
 pub(super) struct Bindings {
-    /// By uid; kept when the pod is gone.
+    /// Node names by pod UID, kept after deletion.
     bound: BTreeMap<String, String>,
     on_node: BTreeMap<String, BTreeSet<ObjectKey>>,
 }

@@ -1,5 +1,5 @@
-//! Addresses of pools: a Service shows only what is on record as its own, one node at most announces that, and in the end it is one that
-//! is fit. That no two show the same follows.
+//! LoadBalancer invariants: a Service reports only addresses allocated to it, and at most one node announces each, eventually an eligible
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +39,7 @@ fn on_record(key: &ObjectKey, objects: &BTreeMap<ObjectKey, Value>) -> Result<()
     }
 }
 
-/// What has not come to rest, when all nodes live and none is cordoned.
+/// Returns unconverged state, assuming that all nodes are healthy and schedulable.
 pub(crate) fn unrest(rules: &Invariants) -> Option<String> {
     let pool = |(_, pool): (_, &Value)| podium_types::from_value::<AddressPool>(pool).ok();
     let pools: Vec<AddressPool> = rules.of("addresspools").filter_map(pool).collect();

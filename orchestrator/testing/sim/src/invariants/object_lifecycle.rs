@@ -1,4 +1,4 @@
-//! Rules about one object and its own past.
+//! Lifecycle invariants between successive versions of one API object.
 
 use std::collections::BTreeMap;
 

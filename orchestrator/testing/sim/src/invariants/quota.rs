@@ -1,7 +1,6 @@
-//! What a ResourceQuota says is used is what is there, at every revision, and nothing comes above a limit.
+//! ResourceQuota invariants: reported usage equals actual usage at every revision, and nothing is admitted above a limit.
 //!
-//! The pipeline adds and subtracts; this counts everything anew, and knows only the amounts that the simulated users limit.
-//! A limit may be set below what is there already. What comes after that, of what is limited, is too much.
+//! The API counts incrementally, and this check recounts. A limit may be lowered below current usage, which then must not grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,7 @@ use super::{is_over, milli, milli_cpu_of};
 static PODS: GroupResource = GroupResource::new("", "pods");
 const RESOURCE_QUOTAS: GroupResource = GroupResource::new("", "resourcequotas");
 
-/// In thousandths, by the name of the limit.
+/// Milli-units by resource name.
 type Amounts = BTreeMap<String, u64>;
 
 /// What each quota counted when its namespace last changed.
@@ -21,7 +20,7 @@ type Amounts = BTreeMap<String, u64>;
 pub(super) struct Quotas(BTreeMap<ObjectKey, Amounts>);
 
 impl Quotas {
-    /// Judges the quotas of namespaces in which a revision has changed something.
+    /// Checks the quotas of the namespaces that a revision changed.
     pub(super) fn judge(
         &mut self,
         namespaces: &BTreeSet<String>,
@@ -45,12 +44,12 @@ impl Quotas {
     }
 }
 
-/// Gives what is there of everything that a quota limits.
+/// Checks one quota and returns the actual usage.
 fn judge(quota: &Value, before: &Amounts, count: impl Fn(&str) -> u64) -> Result<Amounts, String> {
     let (hard, used) = (amounts(quota, "/spec/hard"), amounts(quota, "/status/used"));
     let counted: Amounts = hard.keys().map(|name| (name.clone(), count(name))).collect();
     if quota.pointer("/status/used").is_none() {
-        // It was written lately. Whoever comes or goes before it is counted has to count it.
+        // The quota was just written. Any change before its first recount must trigger that recount.
         let differs = |(name, now): (&String, &u64)| before.get(name).is_some_and(|it| it != now);
         if counted.iter().any(differs) {
             return Err("something came or went, and it was not counted".to_owned());

@@ -1,4 +1,4 @@
-//! No ReplicaSet has more pods than it was ever asked for lately, and no Deployment more than its surge allows.
+//! Replica invariants: a ReplicaSet never exceeds its recent desired count, and a Deployment never exceeds its surge.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{Change, MEMORY, controller, is_deleting, is_over, number, text};
 /// A bound that a user may change at any time, and its recent values.
 #[derive(Default)]
 struct Bound {
-    /// Since when it has been which value; the last is now's.
+    /// Values with their start times; the last is current.
     values: VecDeque<(Duration, i64)>,
 }
 
@@ -41,9 +41,9 @@ pub(super) struct Replicas {
     sets: BTreeMap<String, Bound>,
     /// By uid of a Deployment: how many replicas all its sets may have.
     deployments: BTreeMap<String, Bound>,
-    /// By uid of the controller: its pods that live.
+    /// Active pods by controller UID.
     pods: BTreeMap<String, BTreeSet<ObjectKey>>,
-    /// By uid of the Deployment: what each of its sets asks for.
+    /// Desired replicas of each ReplicaSet, by Deployment UID.
     asked: BTreeMap<String, BTreeMap<ObjectKey, i64>>,
 }
 
@@ -87,7 +87,7 @@ impl Replicas {
             .set(change.at, replicas);
         let Some(bound) = self.deployments.get_mut(&owner) else { return Ok(()) };
         let most = bound.highest(change.at);
-        // A set that changes hands is not scaled: its new owner will scale it.
+        // Adoption is not scaling; the new owner scales the ReplicaSet later.
         let kept = change.before.is_none_or(|before| controller(before) == Some(&*owner));
         let before = change.before.and_then(|before| number(before, "/spec/replicas")).unwrap_or(0);
         if kept && replicas > before && total > most {
@@ -123,7 +123,7 @@ impl Replicas {
     }
 }
 
-/// `maxSurge` as a number: a percentage is rounded up; 25 % where nothing is said.
+/// Resolves `maxSurge`: percentages round up, and the default is 25%.
 fn surge_of(deployment: &Value, replicas: i64) -> i64 {
     let surge = deployment.pointer("/spec/strategy/rollingUpdate/maxSurge");
     let percent = |text: &str| text.strip_suffix('%').and_then(|number| number.parse::<i64>().ok());

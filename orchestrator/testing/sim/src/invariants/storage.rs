@@ -1,4 +1,4 @@
-//! No volume is bound twice, none is lost or erased under its claim, and none is open on two nodes. All claims of users are for one writer.
+//! Volume invariants: no volume is bound twice, deleted while claimed, or mounted on two nodes. All simulated PVCs are single-writer.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ type Objects = BTreeMap<ObjectKey, Value>;
 
 #[derive(Default)]
 pub(super) struct Storage {
-    /// By the uid of a volume: that of the claim that has had it.
+    /// PVC UID by volume UID.
     owners: BTreeMap<String, String>,
-    /// By the uid of a claim that is deleted: the pods on nodes that had it then, with their uids.
+    /// The scheduled pods that used a PVC when it was deleted, by PVC UID.
     users: BTreeMap<String, Vec<(ObjectKey, String)>>,
-    /// By the unique name of a volume: the node that was let open it, until that says that it has closed it.
+    /// The node that may mount each volume, until it reports the unmount.
     open: BTreeMap<String, String>,
 }
 
@@ -110,7 +110,7 @@ impl Storage {
     }
 }
 
-/// The claim that has the bytes of this Allotment, or the content of a snapshot that has them and is not deleted.
+/// Returns the PVC or live VolumeSnapshotContent that uses this Allotment.
 pub(crate) fn holder<'a>(objects: &'a Objects, name: &str) -> Option<&'a ObjectKey> {
     let found = objects.iter().find(|(key, it)| match &*key.resource.resource {
         "persistentvolumeclaims" => text(it, "/spec/volumeName") == name,

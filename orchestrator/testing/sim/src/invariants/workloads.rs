@@ -1,4 +1,4 @@
-//! What StatefulSets, DaemonSets, Jobs and CronJobs promise of their pods, and the scheduler of anti-affinity and priority.
+//! Invariants of StatefulSets, DaemonSets, Jobs, CronJobs, anti-affinity and preemption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub(crate) struct Workloads {
     members: BTreeMap<String, ObjectKey>,
     /// By the uid of a Job: the indexes that have succeeded, or the pods where it has none.
     successes: BTreeMap<String, BTreeSet<String>>,
-    /// By the uid of a CronJob and the name of a Job that it has made: the uid of the one that has had pods.
+    /// The UID of the Job that ran pods, by CronJob UID and Job name.
     runs: BTreeMap<(String, String), Option<String>>,
 }
 
@@ -54,7 +54,7 @@ impl Workloads {
         Ok(())
     }
 
-    /// No name of a StatefulSet can run twice: it stays taken for as long as its pod has processes.
+    /// Checks that a StatefulSet pod's name stays taken while it has processes.
     pub(crate) fn judge_hosts(
         &self,
         hosts: &BTreeMap<u16, Host>,
@@ -75,7 +75,7 @@ impl Workloads {
         self.runs.contains_key(&(uid(cron).to_owned(), job))
     }
 
-    /// A Job has got a pod.
+    /// Records that a Job has created a pod.
     fn begun(&mut self, job: &Value) -> Result<(), String> {
         let (Some(cron), name) = (controller(job), text(job, "/metadata/name")) else {
             return Ok(());
@@ -87,7 +87,7 @@ impl Workloads {
         Ok(())
     }
 
-    /// A pod of a Job has changed, or is gone.
+    /// Checks an update or deletion of a Job's pod.
     fn worked(&mut self, job: &Value, before: &Value, after: Option<&Value>) -> Result<(), String> {
         let counts =
             |pod: &Value| pod["status"]["phase"] == "Succeeded" && finalizers(pod).next().is_some();
@@ -117,7 +117,7 @@ impl Workloads {
     }
 }
 
-/// Another pod of the same controller that is meant to run, and has the same values in these places.
+/// Finds another active pod of the same controller with equal values at these JSON pointers.
 fn twin<'a>(pod: &Value, places: &[&str], objects: &'a Objects) -> Option<&'a ObjectKey> {
     let pods = objects.iter().filter(|(key, _)| key.resource == resources::PODS);
     let mut kin = pods.filter(|(_, it)| controller(it) == controller(pod) && uid(it) != uid(pod));
@@ -131,7 +131,7 @@ fn daemon(key: &ObjectKey, pod: &Value, objects: &Objects) -> Result<(), String>
     twin.map_or(Ok(()), |twin| Err(format!("{key} is a second daemon for the node of {twin}")))
 }
 
-/// Users' pods shun their like or nobody, have one priority or none, and are evicted by the scheduler alone.
+/// Checks anti-affinity and preemption. Test pods repel only their own kind, use one priority class, and are evicted only by the scheduler.
 fn scheduled(change: &Change<'_>, pod: &Value, objects: &Objects) -> Result<(), String> {
     let is_bound_now =
         change.before.is_some_and(|it| it["spec"]["nodeName"] != pod["spec"]["nodeName"]);

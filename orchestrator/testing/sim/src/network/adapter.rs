@@ -8,19 +8,19 @@ use podium_store::{MemberId, Message, Transport, TransportError};
 
 use super::{DeliveryError, Network, Work};
 
-/// What a node's store does with a message that arrives.
+/// A store's Raft message handler.
 pub type Serve = Arc<dyn Fn(MemberId, Message) -> BoxFuture<'static, Message> + Send + Sync>;
 
 /// Finds the store of a member, if it runs now.
 pub type Stores = Arc<dyn Fn(MemberId) -> Option<Serve> + Send + Sync>;
 
-/// The member id of a node with its first disk, or after so many new ones.
+/// Returns the member ID for a node and its disk generation.
 #[must_use]
 pub fn member_of(node: u16, generation: u16) -> MemberId {
     MemberId(0x1000_0000_0000_0000 | u64::from(generation) << 16 | u64::from(node))
 }
 
-/// How many new disks the node of a member id had before it.
+/// Returns the disk generation of a member ID.
 #[must_use]
 pub fn generation_of(member: MemberId) -> u16 {
     u16::try_from(member.0 >> 16 & 0xffff).unwrap_or(0)
@@ -32,7 +32,7 @@ pub fn node_of(member: MemberId) -> u16 {
     u16::try_from(member.0 & 0xffff).unwrap_or(0)
 }
 
-/// One node's way to the others.
+/// One node's Raft transport.
 #[derive(Clone)]
 pub struct NodeTransport {
     network: Network,

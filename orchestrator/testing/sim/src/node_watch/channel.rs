@@ -1,7 +1,6 @@
-//! A connection in one direction: what is said is heard in the order in which it was said, or the connection breaks.
+//! Simulated one-way TCP stream: messages arrive in order or the connection breaks.
 //!
-//! The network below may lose, delay and cut; what is lost is sent again for a while, as TCP does. Few messages are under way at
-//! a time: who is not heard has to wait. That the other end is gone is learnt when something is said, or never.
+//! Lost messages are retransmitted for a while, and a small window applies backpressure. A dead peer is detected only by sending.
 
 use std::time::Duration;
 
@@ -12,18 +11,18 @@ use crate::executor::{self, Incarnation};
 use crate::network::Network;
 use crate::runtime::{Sleep, spawn_in};
 
-/// How many messages wait at each end, beside one in the hand of each.
+/// Messages buffered at each end, in addition to one being processed.
 const WINDOW: usize = 2;
-/// Before a lost message is sent again, and how often it is.
+/// Retransmission delay and attempt count.
 const AGAIN: Duration = Duration::from_millis(400);
 const TRIES: usize = 20;
-/// A connection that broke is quiet for those who listen: they find out by themselves.
+/// How long a broken connection stays silent for the receiver.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// The end that speaks.
+/// The sending end.
 pub(super) struct ChannelSender<T>(mpsc::Sender<T>);
 
-/// The end that listens.
+/// The receiving end.
 pub(super) struct ChannelReceiver<T>(mpsc::Receiver<T>);
 
 struct Channel<T> {
@@ -48,7 +47,7 @@ pub(super) fn open<T: Send + 'static>(
 }
 
 impl<T> ChannelSender<T> {
-    /// Waits until there is room; false if the connection broke.
+    /// Sends a message when the window allows. Returns false if the connection broke.
     pub(super) async fn say(&mut self, message: T) -> bool {
         self.0.send(message).await.is_ok()
     }
@@ -73,7 +72,7 @@ impl<T: Send> Channel<T> {
                 return;
             }
         }
-        // A program that ends says so; a machine that loses power does not.
+        // A process exit closes the connection, but power loss does not.
         if executor::with(|core| core.one_in(2)) || !self.arrives().await {
             Sleep::after(QUIET).await;
         }

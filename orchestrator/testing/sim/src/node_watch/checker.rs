@@ -1,9 +1,7 @@
-//! What a worker's mirror may hold, told from the history alone.
+//! Independent model of a worker's watch cache, derived from the history.
 //!
-//! At its revision it has all objects that every node follows, and the pods that are bound to its node, as they were then; of other
-//! nodes and machines only the way to them.
-//! What those pods refer to it has too, and no other: as it was then, or as it was later, because a voter looks it up when it
-//! tells of the pod. The code that decides what is sent is not asked.
+//! At its revision the cache must have all cluster-wide objects, its node's pods, and trimmed versions of other Nodes and Machines. It must
+//! have exactly the objects that those pods reference, at that revision or a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,23 +13,23 @@ use serde_json::Value;
 
 use crate::consistency::{History, KeyState, same_record};
 
-/// What a mirror is.
+/// The result of checking a cache.
 pub(super) enum Verdict {
-    /// What it should be.
+    /// The cache is correct.
     Sound,
-    /// It lacks something; a deletion that is not known yet may explain it.
+    /// An object is missing, which a deletion not yet in the history may explain.
     Unexplained(String),
-    /// Wrong.
+    /// The cache is incorrect.
     Broken(String),
 }
 
-/// What the history says of a worker.
+/// The expected contents of a worker's cache.
 struct Expected<'a> {
     exactly: BTreeMap<&'a Arc<str>, &'a KeyState>,
     referred: BTreeSet<String>,
 }
 
-/// Holds the mirror of a node of this name against the history, which is known at least as far as the mirror is.
+/// Checks a node's cache against the history, which must have reached the cache's revision.
 pub(super) fn judge(view: &View, name: &str, history: &History) -> Verdict {
     let revision = view.revision().0;
     let Expected { mut exactly, mut referred } = expected(name, revision, history);
@@ -59,7 +57,7 @@ pub(super) fn judge(view: &View, name: &str, history: &History) -> Verdict {
     }
 }
 
-/// Whether the node of this name holds only a digest under the key.
+/// Returns whether this node caches only a trimmed object under the key.
 pub(super) fn is_of_another(key: &str, name: &str) -> bool {
     ObjectKey::parse(key).is_some_and(|key| {
         [resources::NODES, resources::MACHINES].contains(&key.resource) && key.name != name
@@ -96,7 +94,7 @@ fn expected<'a>(name: &str, revision: u64, history: &'a History) -> Expected<'a>
         if common.contains(&resource) {
             expected.exactly.insert(key, known);
         }
-        // Objects at rest are canonical: what does not say this need not be decoded.
+        // Stored JSON is canonical, so a substring check avoids decoding.
         let bound = resource == "pods"
             && std::str::from_utf8(&known.value).is_ok_and(|json| json.contains(&here));
         if bound {
@@ -110,7 +108,7 @@ fn expected<'a>(name: &str, revision: u64, history: &'a History) -> Expected<'a>
     expected
 }
 
-/// Only the forms that the workload writes: volumes.
+/// Returns the keys that a pod references through volumes, the only form that the workload uses.
 fn referred(namespace: &str, pod: &Value) -> Vec<String> {
     let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
     let key = |resource, name: &Value| {

@@ -1,4 +1,4 @@
-//! Whoever follows a worker's mirror hears of all that changes there.
+//! Checks that a watcher of a worker's cache receives every change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use crate::cluster::Cluster;
 use crate::fault::Fault;
 use crate::heartbeat::name_of;
 
-/// What was heard so far.
+/// The state built from watch events.
 type ObservedRecords = BTreeMap<Arc<str>, Arc<Record>>;
 
-/// Watches everything, and begins anew where the mirror has forgotten too much.
+/// Watches all keys, and relists when the history is compacted.
 pub(super) async fn watch(cluster: Cluster, node: u16, mirror: WatchCache) {
     loop {
         let view = mirror.local();
         let mut seen: ObservedRecords =
             view.range("").map(|record| (record.key.clone(), record.clone())).collect();
-        // Nobody changes the mirror in between.
+        // The cache cannot change between the view and the watch.
         let Ok(mut watch) = mirror.watch("", view.revision()) else { return };
         let end = loop {
             match watch.next().await {
@@ -55,7 +55,7 @@ fn heard(cluster: &Cluster, node: u16, seen: &mut ObservedRecords, event: &Watch
     let (before, now) = (known.as_ref(), event.record.as_ref());
     if let (Some(before), Some(now)) = (before, now)
         && now.mod_revision <= before.mod_revision
-        // The revision of a digest is when one voter saw it change.
+        // A trimmed object's revision depends on the voter that saw it change.
         && !is_of_another(&event.key, &name_of(node))
     {
         let what = format!("went back from {before:?} to {now:?}");

@@ -1,4 +1,4 @@
-//! Spawning, and waiting for what was spawned.
+//! Task spawning and join handles of the simulated runtime.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -42,7 +42,7 @@ where
     F::Output: Send + 'static,
 {
     let (sender, receiver) = oneshot::channel();
-    // An async block would have room for the future twice, and copy it from one place to the other.
+    // An async block would store the future twice and copy it.
     let task = future.map(move |output| drop(sender.send(output)));
     executor::with(|core| core.spawn(life, Box::pin(task)));
     JoinHandle(receiver)

@@ -1,4 +1,4 @@
-//! One value, once.
+//! Oneshot channel of the simulated runtime.
 
 use futures::channel::oneshot;
 use openraft::OptionalSend;

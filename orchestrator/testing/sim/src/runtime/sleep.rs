@@ -1,4 +1,4 @@
-//! Waiting in virtual time, measured by the calling node's clock.
+//! Sleep and timeout futures in virtual time, by the calling node's clock.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -74,7 +74,7 @@ impl Drop for Sleep {
 #[error("the deadline passed")]
 pub struct Elapsed;
 
-/// A future with a deadline. The future is asked first.
+/// A future with a deadline. The future is polled before the timer.
 pub struct Timeout<F> {
     future: Pin<Box<F>>,
     sleep: Sleep,

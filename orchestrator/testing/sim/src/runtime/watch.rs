@@ -1,4 +1,4 @@
-//! The latest value, seen by many; receivers are woken in order of subscription.
+//! Watch channel of the simulated runtime. Receivers wake in subscription order.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -1,4 +1,4 @@
-//! What a machine does when it gets power: it leads if it is elected, says that pods run, and does what its order says.
+//! Simulated machine for upgrade runs: it can lead, reports pods as running, and executes its upgrade order.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use crate::invariants::{is_deleting, text};
 use crate::leader;
 use crate::runtime::{Sleep, spawn, spawn_in};
 
-/// How often a machine looks at its order and its pods.
+/// Poll interval for the upgrade order and pods.
 const LOOK: Duration = Duration::from_secs(1);
-/// For how long a version has to serve until it stays.
+/// How long a version must be healthy before it is marked good.
 const STEADY: Duration = Duration::from_secs(30);
-/// How long it has for that. Less than what ships, so that a version that fails three times does not take the whole run.
+/// Boot assessment deadline, shortened so that three failed attempts fit in a run.
 const LIMIT: Duration = Duration::from_secs(90);
-/// How long a machine takes from going down to its first program.
+/// Range of the reboot time.
 const BOOTS_IN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
-/// How long an image is on its way.
+/// Range of the image download time.
 const COMES_IN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 
 /// Starts everything beside the store.
@@ -62,7 +62,7 @@ impl Machine {
         let (mut serves, mut tried) = (Duration::ZERO, Duration::ZERO);
         loop {
             Sleep::after(LOOK).await;
-            // Where nobody leads it is not the version that fails: its time stands still.
+            // The assessment timer pauses without a leader, which is not the version's fault.
             let Ok(view) = self.store.read().await else {
                 serves = Duration::ZERO;
                 continue;
@@ -104,9 +104,8 @@ impl Machine {
         self.access.ensure_node(&name, node).await;
     }
 
-    /// Says how far the machine is with its order; gives what it has to do now.
-    ///
-    /// Who goes down says so before, on the version of the order that it obeys: if there is another by then, it stays.
+    /// Reports upgrade progress and returns the next action. A reboot is reported first with a resourceVersion precondition, so a changed
+    /// order cancels it.
     async fn obey(&self, view: &View) -> UpgradeAction {
         let key = ObjectKey::new(resources::MACHINES, "", name_of(self.node));
         let Some(record) = view.get(&key.storage_key()) else { return UpgradeAction::Nothing };
@@ -129,7 +128,7 @@ impl Machine {
         act
     }
 
-    /// Goes down, and gets power again after a while.
+    /// Reboots the machine after a delay.
     fn reboot(&self) {
         let (cluster, node) = (self.cluster.clone(), self.node);
         tracing::info!(node, "reboots");

@@ -1,8 +1,8 @@
-//! The rules of an upgrade, held against the objects after every step.
+//! Upgrade invariants, checked after every step.
 //!
-//! - No voter is told to go down while another is away for the same reason, and never more machines than may be away.
-//! - A version that has served nowhere is tried on one machine.
-//! - Nothing is cordoned whose pods cannot leave it.
+//! - Voters reboot one at a time, and no more machines are down than allowed.
+//! - An unproven version is tried on only one machine.
+//! - No node is cordoned while its pods cannot be evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,15 +15,14 @@ use crate::consistency::Violation;
 use crate::executor;
 use crate::invariants::{Invariants, MEMORY, controller, number, text};
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct UpgradeChecker {
-    /// Since when a disruption budget lets no pod go.
+    /// The time since which each PodDisruptionBudget has allowed no eviction.
     shut: BTreeMap<ObjectKey, Duration>,
-    /// Since when a pod is where it is, by uid.
+    /// Binding time by pod UID.
     bound: BTreeMap<String, Duration>,
     cordoned: BTreeSet<String>,
-    /// Machines that were told to boot what the object asks for, by its generation.
+    /// Machines that were ordered to reboot, by ClusterUpgrade generation.
     told: BTreeSet<(i64, String)>,
 }
 
@@ -49,7 +48,7 @@ impl Machine {
         rules.of("machines").filter_map(machine).collect()
     }
 
-    /// Whether it was told to go down, and has not said how that went.
+    /// Returns whether the machine was ordered to reboot and has not reported the result.
     fn is_away(&self) -> bool {
         let ends = [OsPhase::Running, OsPhase::FellBack, OsPhase::Refused];
         let ended = self.status.generation == self.order.generation;
@@ -64,7 +63,7 @@ pub(super) fn is_cordoned(node: &Value) -> bool {
 }
 
 impl UpgradeChecker {
-    /// Holds what is there now against the rules.
+    /// Checks the current state against the invariants.
     pub(super) fn look(&mut self, cluster: &Cluster) -> Result<(), Violation> {
         let rules = cluster.rules();
         let verdict = absences(&rules).and_then(|()| self.proofs(&rules));
@@ -135,7 +134,7 @@ impl UpgradeChecker {
     }
 }
 
-/// Notes since when each of these is there, and forgets the others.
+/// Records when each key first appeared, and drops absent keys.
 fn keep<K: Ord>(known: &mut BTreeMap<K, Duration>, there: impl Iterator<Item = K>, at: Duration) {
     let mut before = std::mem::take(known);
     known.extend(there.map(|key| {

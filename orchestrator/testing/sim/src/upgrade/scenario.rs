@@ -1,6 +1,5 @@
-//! An administrator asks for one version after another. Some are bad: a machine refuses them, or they serve on none or not on all. He
-//! changes his mind, goes back, and lets things only be staged. Meanwhile everything fails that can, and whoever leads dies now and then
-//! right after one of its steps.
+//! Upgrade scenario: an administrator requests, stages, changes and rolls back versions, some of which are rejected or fail to boot. All
+//! faults are active, and the leader sometimes crashes right after a step.
 
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use crate::workload::Clients;
 
 /// The mean time between two steps.
 const STEP: Duration = Duration::from_millis(220);
-/// One step in so many is a fault: fewer than elsewhere, or no version would ever serve for thirty seconds.
+/// Inverse fault rate. It is lower than in other runs, so that a version can stay healthy for thirty seconds.
 const FAULT_ONE_IN: u64 = 250;
 /// A client of the store does something in one step of so many.
 const CLIENT_ONE_IN: u64 = 4;
@@ -32,12 +31,12 @@ const CLIENT_ONE_IN: u64 = 4;
 const DEATH_ONE_IN: u64 = 12;
 /// The administrator looks once in so many steps.
 const LOOK_ONE_IN: u64 = 100;
-/// How long all machines may take one after the other, with three tries of the last, and the way back.
+/// Timeout for a full rollout, three failed boots and a rollback.
 const ENDS: Duration = Duration::from_secs(2_400);
 
-/// An application, how many pods it has, and how many of them may be away.
+/// Applications: name, replicas and allowed disruptions.
 const APPS: [(&str, u64, u64); 2] = [("web", 3, 1), (FIXED, 1, 0)];
-/// The one whose pod may not leave its machine.
+/// The application whose pod cannot be evicted.
 const FIXED: &str = "fixed";
 
 struct Scenario<'a> {
@@ -46,13 +45,13 @@ struct Scenario<'a> {
     access: ApiClient,
     judge: UpgradeChecker,
     newest: u64,
-    /// How often something was asked for.
+    /// The number of upgrade requests so far.
     asked: u64,
-    /// What the leader has told machines so far.
+    /// The leader's upgrade orders so far.
     told: Vec<Value>,
 }
 
-/// Lives for so many steps, and then until all machines run a good version.
+/// Runs for `steps` steps, and then until all machines run a good version.
 pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation> {
     for node in cluster.numbers() {
         cluster.boot(node);
@@ -83,7 +82,7 @@ pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation>
     }
     mend(cluster).await;
     story.settle(None).await?;
-    // A good version, asked for without trouble, gets to all, whatever was before.
+    // Without faults, a good version must reach all machines from any state.
     cluster.fleet().fates.clear();
     story.newest += 1;
     let good = release(story.newest);
@@ -128,7 +127,7 @@ fn upgrade_key() -> ObjectKey {
 }
 
 impl Scenario<'_> {
-    /// Time passes, clients act, and everything is judged.
+    /// Advances time, runs clients and checks the invariants.
     async fn step(&mut self) -> Result<(), Violation> {
         Sleep::after(executor::with(|core| core.between(Duration::ZERO, STEP * 2))).await;
         if executor::with(|core| core.one_in(CLIENT_ONE_IN)) {
@@ -138,7 +137,7 @@ impl Scenario<'_> {
         check(self.cluster)
     }
 
-    /// Has the API do something, however long it takes; nobody waits for it.
+    /// Sends an API request in the background, with retries.
     fn ask_api(&self, request: Request) {
         let access = self.access.clone();
         drop(spawn_in(Incarnation::HARNESS, async move { access.insist(request).await }));
@@ -166,7 +165,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// The administrator looks how far it is, and does something about it.
+    /// Takes an administrator action based on the upgrade's status.
     fn administer(&mut self) {
         self.unblock(2);
         let is_over = self.upgrade().is_none_or(|upgrade| !is_progressing(&upgrade));
@@ -204,7 +203,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Takes the budget away that keeps a machine up, once in so many times; and makes it anew when it is in nobody's way.
+    /// Randomly deletes a blocking PodDisruptionBudget, and recreates it when it blocks nothing.
     fn unblock(&self, once_in: u64) {
         let waits = self.upgrade().map(|upgrade| upgrade["status"]["waitsFor"].to_string());
         let is_named = waits.is_some_and(|waits| waits.contains(FIXED));
@@ -222,8 +221,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Whether only the administrator can go on: a machine refuses the version, or has failed on its way back, or alone when all others
-    /// had it.
+    /// Returns whether the upgrade needs an administrator: an image was rejected, a rollback failed, or only the last machine failed.
     fn waits_for_somebody(&self) -> bool {
         let rules = self.cluster.rules();
         let Some(upgrade) = rules.objects().get(&upgrade_key()) else { return true };
@@ -240,7 +238,7 @@ impl Scenario<'_> {
         machines.any(|machine| machine.status.generation == generation && waits(&machine))
     }
 
-    /// Whoever leads may die after each of its steps.
+    /// Randomly crashes the leader after an upgrade step.
     fn strike_leader(&mut self) {
         let told: Vec<Value> = {
             let rules = self.cluster.rules();
@@ -263,7 +261,7 @@ impl Scenario<'_> {
         self.cluster.crash(leader);
     }
 
-    /// Waits until an upgrade has come to its end; to a good one, if this was asked for.
+    /// Waits for the upgrade to finish, successfully if `good` is set.
     async fn settle(&mut self, good: Option<&OsRelease>) -> Result<(), Violation> {
         let end = executor::with(|core| core.now()) + ENDS;
         while let Some(unrest) = self.unrest(good) {
@@ -279,7 +277,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// What machines are told, and say.
+    /// Describes each machine's order and status.
     fn describe(&self) -> String {
         let rules = self.cluster.rules();
         let say = |(key, machine): (&ObjectKey, &Value)| {
@@ -321,13 +319,13 @@ impl Scenario<'_> {
     }
 }
 
-/// Whether there is still something to do about what was asked for last.
+/// Returns whether the latest request is still in progress.
 fn is_progressing(upgrade: &Value) -> bool {
     let known = number(upgrade, "/status/observedGeneration");
     holds(upgrade, "Progressing") || known != number(upgrade, "/metadata/generation")
 }
 
-/// Whether its status says this.
+/// Returns whether this status condition is true.
 fn holds(upgrade: &Value, condition: &str) -> bool {
     let conditions = upgrade.pointer("/status/conditions").and_then(Value::as_array);
     conditions.into_iter().flatten().any(|it| it["type"] == condition && it["status"] == "True")

@@ -1,35 +1,33 @@
-//! A machine's two slots, as its boot manager and PID 1 treat them: what runs has so many tries until it has served, and gives way to the
-//! other when none is left.
+//! Model of a machine's A/B boot slots: a version has a limited number of boot attempts until it is marked good, and then falls back.
 
 use podium_types::{OsOrder, OsPhase, OsRefusal, OsRelease, OsSlot, OsStatus};
 
-/// How often a newer version is tried. An older one the boot manager would not choose by itself, so it is told to once.
+/// Boot attempts for a newer version. An older version gets a single one-shot boot.
 const TRIES: u8 = 3;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(crate) struct Slots {
     running: OsRelease,
     blessed: bool,
     tries: u8,
     other: Option<OsRelease>,
-    /// Whether the other was tried, and did not serve.
+    /// Whether the other slot's version failed its boot assessment.
     failed: bool,
-    /// By which generation of the ClusterUpgrade a version was booted last.
+    /// The ClusterUpgrade generation of the last boot attempt.
     tried: Option<i64>,
 }
 
-/// What the machine does about its order.
+/// A machine's next upgrade action.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum UpgradeAction {
     Nothing,
     Fetch(OsRelease),
-    /// Go down, and come up with what is in the other slot.
+    /// Reboot into the other slot.
     Boot,
 }
 
 impl Slots {
-    /// A machine that has served with this.
+    /// Creates a machine whose running version is marked good.
     pub(super) fn new(running: OsRelease) -> Self {
         Self { running, blessed: true, tries: 0, other: None, failed: false, tried: None }
     }
@@ -42,7 +40,7 @@ impl Slots {
         self.blessed
     }
 
-    /// The machine gets power.
+    /// Simulates slot selection at boot.
     pub(super) fn power_on(&mut self) {
         if self.blessed {
             return;
@@ -71,18 +69,18 @@ impl Slots {
         }
     }
 
-    /// It has served for long enough.
+    /// Marks the running version as good.
     pub(super) fn bless(&mut self) {
         self.blessed = true;
     }
 
-    /// An image has come.
+    /// Stages an image in the other slot.
     pub(super) fn stage(&mut self, release: OsRelease) {
         self.other = Some(release);
         self.failed = false;
     }
 
-    /// What there is to say of an order, and to do about it.
+    /// Returns the status to report and the action to take for an upgrade order.
     pub(super) fn follow(
         &self,
         order: Option<&OsOrder>,

@@ -1,4 +1,4 @@
-//! The objects and changes that users come up with.
+//! Random object and patch generators for simulated users.
 
 use podium_types::Propagation;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub(super) fn pod_spec(restart: &str) -> Value {
     })
 }
 
-/// A few select the same pods as another Deployment.
+/// Generates a Deployment, sometimes with a selector that overlaps another's.
 pub(super) fn deployment(namespace: &str) -> Value {
     let app = app();
     let name = if one_in(6) { format!("twin-{app}") } else { app.clone() };

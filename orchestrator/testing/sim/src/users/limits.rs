@@ -1,7 +1,6 @@
-//! Users who limit what namespaces may hold, and crowds that come up against the limits.
+//! ResourceQuota workload: quota changes and concurrent requests at the limit.
 //!
-//! A limit that keeps a controller from what it was asked for would keep the cluster from coming to rest. So where controllers
-//! work, what they make is counted and never refused. In [`NARROW`] only users make things.
+//! Quotas never block controllers, which would prevent convergence. Tight limits apply only in [`NARROW`], where users create all objects.
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
@@ -15,7 +14,7 @@ use crate::runtime::spawn_in;
 /// A namespace without Deployments.
 pub(super) const NARROW: &str = "narrow";
 
-/// What a crowd makes and deletes.
+/// The resources that concurrent users create and delete.
 const CROWDED: [GroupResource; 3] = [resources::PODS, resources::CONFIG_MAPS, resources::SERVICES];
 
 impl Users {
@@ -43,7 +42,7 @@ impl Users {
         }
     }
 
-    /// Several users at once, where there is room for few.
+    /// Sends concurrent requests against a tight quota.
     pub(super) fn crowd(&self) {
         for _ in 0..executor::with(|core| 2 + core.below(5)) {
             let users = self.clone();

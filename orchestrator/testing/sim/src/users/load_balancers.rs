@@ -1,4 +1,4 @@
-//! A pool that is too small for all who want of it, and that changes under them.
+//! LoadBalancer workload with an oversubscribed AddressPool that changes during the run.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -20,7 +20,7 @@ impl Users {
         self.access.insist(Request::Create { resource: resources::ADDRESS_POOLS, object }).await;
     }
 
-    /// The pool gets other addresses, or a Service another type.
+    /// Changes the pool's addresses or a Service's type.
     pub(super) async fn unbalance(&self, namespace: &str) {
         let service = self.some(&resources::SERVICES, namespace);
         let (key, spec) = match service.filter(|_| executor::with(|core| core.one_in(2))) {

@@ -1,6 +1,7 @@
-//! Users of claims: StatefulSets, pods with ephemeral volumes, and a Deployment whose pods share one volume. They delete whatever they
-//! like, pods also by force; an administrator makes volumes by hand, and clears away the pods that keep a deleted claim.
-//! Claims of the built-in class are also grown and snapshotted; the administrator deletes the snapshots that say that they have failed.
+//! PVC workload: StatefulSets, ephemeral volumes and a Deployment with a shared volume, with random and forced deletions. Built-in volumes
+//! are also expanded and snapshotted.
+//!
+//! A simulated administrator provisions static volumes, and deletes failed snapshots and pods that block a PVC's deletion.
 
 use podium_controllers::volume_snapshot::{CLASSES as SNAPSHOT_CLASSES, SNAPSHOTS};
 use podium_types::kind::resources::{
@@ -23,16 +24,16 @@ use crate::executor::Incarnation;
 use crate::invariants::{Invariants, is_deleting, text};
 use crate::runtime::{Sleep, spawn_in};
 
-/// The claim of the Deployment, and the Deployment.
+/// Name of the shared PVC and its Deployment.
 const SHARED: &str = "shared";
-/// Each with its provisioner, and when its claims are bound.
+/// StorageClasses: name, provisioner and binding mode.
 const CLASSES: [(&str, &str, &str); 4] = [
     ("soon", FAR, "Immediate"),
     ("late", NEAR, "WaitForFirstConsumer"),
     ("by-hand", NO_PROVISIONER, "Immediate"),
     (LOCAL, LOCAL_DRIVER, "WaitForFirstConsumer"),
 ];
-/// The definitions of the kinds of snapshots, as they ship.
+/// The bundled snapshot CRDs.
 const DEFINITIONS: &str =
     include_str!("../../../../api/server/src/builtin_objects/snapshot.storage.k8s.io.json");
 const SNAPSHOT_VERSION: &str = "snapshot.storage.k8s.io/v1";
@@ -41,7 +42,7 @@ impl Users {
     /// Makes the classes, and starts the drivers and the administrator.
     pub async fn offer_storage(&self) {
         let named = |kind, name| json!({"apiVersion": "storage.k8s.io/v1", "kind": kind, "metadata": {"name": name}});
-        // The room of machines is told there.
+        // Storage capacity is published in this namespace.
         let object = namespace_object("kube-system");
         self.access.insist(Request::Create { resource: resources::NAMESPACES, object }).await;
         for object in serde_json::from_str::<Vec<Value>>(DEFINITIONS).unwrap_or_default() {
@@ -108,7 +109,7 @@ impl Users {
         keys.into_iter().nth(index)
     }
 
-    /// It may also ask for less than before, which the API lets pass only while that has not been granted.
+    /// Resizes a PVC. The API accepts a decrease only while the larger size is still pending.
     async fn grow(&self) {
         let Some(key) = self.local_claim() else { return };
         let size = format!("{}Gi", 2 + below(4));
@@ -145,7 +146,7 @@ impl Users {
     }
 }
 
-/// What an administrator does so that all that was asked for can come about.
+/// Returns the administrator actions needed for convergence.
 fn chores(rules: &Invariants) -> Vec<Request> {
     let mut requests = Vec::new();
     for (key, claim) in rules.of("persistentvolumeclaims") {
@@ -165,7 +166,7 @@ fn chores(rules: &Invariants) -> Vec<Request> {
     if !rules.objects().contains_key(&ObjectKey::new(CLAIMS, HERE, SHARED)) {
         requests.push(Request::Create { resource: CLAIMS, object: claim(SHARED) });
     }
-    // Not with the other classes: a server that has not heard of the kind yet refuses it.
+    // Created late, because a server rejects it until the CRD is established.
     if rules.of("volumesnapshotclasses").next().is_none() {
         let object = json!({
             "apiVersion": SNAPSHOT_VERSION, "kind": "VolumeSnapshotClass", "metadata": {"name": LOCAL},
@@ -173,7 +174,7 @@ fn chores(rules: &Invariants) -> Vec<Request> {
         });
         requests.push(Request::Create { resource: SNAPSHOT_CLASSES, object });
     }
-    // One that cannot be taken keeps its claim from going.
+    // A failed snapshot blocks its PVC's deletion.
     let failed = rules.of("volumesnapshots").filter(|(_, snapshot)| {
         !is_deleting(snapshot) && !text(snapshot, "/status/error/message").is_empty()
     });

@@ -1,4 +1,4 @@
-//! Three tenants that each ask for most of the cluster, and a more important service whose load comes in waves.
+//! Fair-share workload: three tenants that each request most of the cluster, and a higher-priority autoscaled service with periodic load.
 
 use std::time::Duration;
 
@@ -18,16 +18,16 @@ use crate::executor::{self, Incarnation};
 use crate::invariants::{is_deleting, number, text};
 use crate::runtime::{Sleep, spawn_in};
 
-/// With the weights that they have in the end.
+/// Tenants and their final weights.
 const TENANTS: [(&str, u64); 3] = [("ann", 1), ("bob", 1), ("cem", 2)];
-/// What a pod of theirs asks for: small enough for shares that are right to five per cent.
+/// CPU request per pod, small enough for shares accurate to 5%.
 const POD_MILLI_CPU: u64 = 200;
-/// What the service uses, for twenty seconds each; a replica should have 50.
+/// The service's alternating load, 20 seconds each. The target per replica is 50m.
 const WAVES_MILLI_CPU: [u64; 2] = [190, 90];
 const ENOUGH_REPLICAS: i64 = 4;
 
 impl Users {
-    /// Makes all of them. The first tenant is the heaviest for now.
+    /// Creates the tenants. The first initially has the highest weight.
     pub async fn move_in(&self) {
         let make =
             async |resource, object| self.access.insist(Request::Create { resource, object }).await;
@@ -58,10 +58,7 @@ impl Users {
         }));
     }
 
-    /// Five minutes after their weights are set, tenants have their shares to five per cent.
-    ///
-    /// # Errors
-    /// The first that has not.
+    /// Checks that shares are within 5% five minutes after the weights are set.
     pub async fn see_fair_shares(&self) -> Result<(), Violation> {
         for (name, weight) in TENANTS {
             self.access.insist(weighing(name, weight)).await;
@@ -80,10 +77,7 @@ impl Users {
         Ok(())
     }
 
-    /// The service comes to have what the crests of its load need, and keeps that through the troughs.
-    ///
-    /// # Errors
-    /// When it does not.
+    /// Checks that the autoscaler reaches the peak replica count and holds it between peaks.
     pub async fn see_autoscaler_settle(&self, limit: Duration) -> Result<(), Violation> {
         let key = ObjectKey::new(DEPLOYMENTS, "default", "web");
         let read = |cluster: &Cluster, field| number(cluster.rules().objects().get(&key)?, field);
@@ -99,7 +93,7 @@ impl Users {
     }
 }
 
-/// What a node would measure: the service's load is shared by its containers that run anywhere.
+/// Simulates node metrics, splitting the service's load across its running containers.
 pub(crate) fn summary(cluster: &Cluster, node: u16) -> Option<Summary> {
     let own = placed(cluster, "default");
     let hosts = cluster.hosts();

@@ -1,6 +1,6 @@
-//! Users of StatefulSets, DaemonSets, Jobs and CronJobs, and of pods that are more important than those.
+//! Workload of StatefulSets, DaemonSets, Jobs, CronJobs and high-priority pods.
 //!
-//! None of them deletes a pod by force, or gives it no time to end: who does gives up the promise that its name runs once.
+//! It never force-deletes pods, which would void the at-most-one guarantee for their names.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::runtime::{Sleep, spawn_in};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 pub(super) const HERE: &str = "default";
-/// Longer than the driver backs off, and than a CronJob overlooks that the clock was set.
+/// Longer than the controller backoff and a CronJob's delay in noticing a clock change.
 const CALMING: Duration = Duration::from_secs(70);
 
 impl Users {
@@ -70,13 +70,13 @@ impl Users {
         self.access.call(Request::Patch { key, part: None, patch }).await;
     }
 
-    /// The term that selects it.
+    /// Returns the node selector term for the first node.
     fn first_node(&self) -> Value {
         let node = self.cluster.rules().of("nodes").next().map(|(key, _)| key.name.clone());
         json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]})
     }
 
-    /// Important pods want nearly all of the first node, each for a while.
+    /// Creates temporary high-priority pods that need almost all of the first node.
     async fn push_in(&self) {
         let class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "urgent"}, "value": 10,
@@ -93,10 +93,7 @@ impl Users {
         }
     }
 
-    /// Clocks are right and nothing fails: whatever they have shown before, CronJobs lose no minute now. Then they are suspended.
-    ///
-    /// # Errors
-    /// The first minute that has no Job.
+    /// Checks that CronJobs miss no minute once clocks are correct, and then suspends them.
     pub async fn see_minutes_served(&self) -> Result<(), Violation> {
         Sleep::after(CALMING).await;
         let now =
@@ -153,7 +150,7 @@ pub(super) fn lasting(name: &str) -> Value {
     })
 }
 
-/// Its pods shun each other, and would all like to be on the same node.
+/// Builds a StatefulSet with pod anti-affinity and a preference for one node.
 fn stateful_set(liked: &Value) -> Value {
     let name = name("db");
     let mut spec = lasting(&name);

@@ -1,4 +1,4 @@
-//! What a machine does when it gets power: it says that it is there, follows if it is asked to, and leads if it is elected.
+//! Simulated machine for voter selection runs: it registers, replicates when added, and leads when elected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::leader;
 use crate::network::Work;
 use crate::runtime::{SimRuntime, Sleep, spawn, spawn_in};
 
-/// How long a machine waits before it tries or asks again.
+/// Retry interval.
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// Starts everything beside the store.
@@ -38,7 +38,7 @@ pub(crate) async fn begin(cluster: &Cluster, node: u16, store: &SimStore) {
     drop(spawn(notice(cluster.clone(), node, store.clone())));
 }
 
-/// Has the machine's objects made, if they are not there.
+/// Creates the Machine and Node if they are missing.
 async fn register(cluster: Cluster, node: u16) {
     let access = ApiClient::new(cluster, node, User::admin());
     let name = name_of(node);
@@ -60,7 +60,7 @@ fn node_object(name: &str) -> Value {
     })
 }
 
-/// Begins anew when the cluster was recovered without this machine, or when it was a member and is none any more.
+/// Wipes and restarts the machine after its removal, or after a recovery without it.
 async fn notice(cluster: Cluster, node: u16, store: SimStore) {
     let me = cluster.member(node);
     loop {
@@ -74,7 +74,7 @@ async fn notice(cluster: Cluster, node: u16, store: SimStore) {
     }
 }
 
-/// Whether who leads says that this node's member is none any more.
+/// Returns whether the leader has removed this member.
 async fn has_left(cluster: &Cluster, node: u16, me: MemberId) -> bool {
     let Some(leader) = cluster.leader().filter(|leader| *leader != node) else { return false };
     let there = cluster.clone();
@@ -82,7 +82,7 @@ async fn has_left(cluster: &Cluster, node: u16, me: MemberId) -> bool {
         let store = there.store(leader);
         Box::pin(async move {
             let store = store?;
-            // What is not committed may not be so.
+            // Only a committed removal counts.
             store.read().await.ok()?;
             Some(store.status().membership.members.contains_key(&me))
         })

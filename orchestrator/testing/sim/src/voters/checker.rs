@@ -1,8 +1,8 @@
-//! The rules of who votes, and what they are judged by: the members as their leader knows them, after every step.
+//! Voter membership invariants, checked against the leader's view after every step.
 //!
-//! - There are never more than five voters, and never an even number of them.
-//! - Who gets a vote is a machine that may have one, and has the log.
-//! - Who reboots keeps its vote.
+//! - The number of voters is odd and at most five.
+//! - Only eligible, caught-up machines are promoted.
+//! - A reboot does not cause a demotion.
 
 use std::collections::BTreeSet;
 
@@ -19,21 +19,19 @@ use crate::network::adapter::node_of;
 
 const MOST: usize = 5;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct VoterChecker {
     voters: BTreeSet<MemberId>,
-    /// Who is off and will be back in time.
+    /// The machine that is rebooting, if any.
     pub(super) reboots: Option<u16>,
 }
 
-/// The members, as who leads them says.
+/// Returns the leader's view of the membership.
 pub(super) fn roll(cluster: &Cluster) -> Option<MembershipSnapshot> {
     cluster.store(cluster.leader()?)?.roll()
 }
 
-/// Whether a member runs and holds nearly all that there is. What its leader says of that is by the leader's clock, which is not the
-/// harness's.
+/// Returns whether a member is running and nearly caught up. The leader's own assessment uses a different clock.
 pub(super) fn follows(cluster: &Cluster, member: MemberId) -> bool {
     let node = node_of(member);
     let applied = |node| cluster.store(node).map_or(0, |store| store.status().applied_index);
@@ -42,14 +40,14 @@ pub(super) fn follows(cluster: &Cluster, member: MemberId) -> bool {
         && cluster.store(node).is_some()
 }
 
-/// Whether an administrator says one of these words of a machine's vote.
+/// Returns whether a machine's `spec.voting` is one of these values.
 fn is_said(cluster: &Cluster, node: u16, words: &[&str]) -> bool {
     let rules = cluster.rules();
     let machine = rules.objects().get(&ObjectKey::new(resources::MACHINES, "", name_of(node)));
     machine.is_some_and(|it| words.contains(&text(it, "/spec/voting")))
 }
 
-/// Whether a machine shall vote where there is a seat. A reserve does so only until there is such a machine.
+/// Returns whether a machine should fill a voter vacancy. Reserves do so only until such a machine exists.
 pub(super) fn may_vote(cluster: &Cluster, node: u16) -> bool {
     is_said(cluster, node, &["Allowed", "Preferred"])
 }
@@ -65,7 +63,7 @@ pub(super) fn able(cluster: &Cluster) -> Vec<u16> {
 }
 
 impl VoterChecker {
-    /// Holds what is there now against the rules.
+    /// Checks the current state against the invariants.
     pub(super) fn look(&mut self, cluster: &Cluster) -> Result<(), Violation> {
         let Some(roll) = roll(cluster) else { return Ok(()) };
         let [voters] = roll.membership.voters.as_slice() else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! Voters are lost for good one after another, others reboot, machines come, and an administrator has a say; now and then most voters
-//! are lost at once, and one goes on. Clients write all the time, and after each of these things the cluster must find its voters again.
+//! Voter selection scenario: permanent failures, reboots, new machines, eligibility changes and quorum loss, under continuous writes. The
+//! membership must converge after each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,8 +27,7 @@ use crate::workload::Clients;
 const STEP: Duration = Duration::from_millis(440);
 /// A client does something in one step of so many.
 const CLIENT_ONE_IN: u64 = 2;
-/// How long it may take until the right machines vote: somebody is given up, the next takes the log and is elected, and the same once
-/// more, because a machine that is chosen may hear nobody for a while.
+/// Convergence timeout. It allows two replacements, because the first candidate may be partitioned.
 const FINDS_ITS_VOTERS: Duration = Duration::from_secs(300);
 
 struct Scenario<'a> {
@@ -36,11 +35,11 @@ struct Scenario<'a> {
     clients: Clients,
     access: ApiClient,
     judge: VoterChecker,
-    /// Machines that were on.
+    /// Machines that have booted at least once.
     known: BTreeSet<u16>,
 }
 
-/// Lives for as long as a store's run of so many steps lasts.
+/// Runs for the duration of a store run of `steps`.
 pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation> {
     let mut story = Scenario {
         cluster,
@@ -81,7 +80,7 @@ fn pick(of: &[u16]) -> Option<u16> {
 }
 
 impl Scenario<'_> {
-    /// One step: clients act, and everything is judged.
+    /// Runs clients for one step and checks the invariants.
     async fn step(&mut self) -> Result<(), Violation> {
         Sleep::after(executor::with(|core| core.between(Duration::ZERO, STEP * 2))).await;
         if executor::with(|core| core.one_in(CLIENT_ONE_IN)) {
@@ -99,7 +98,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Waits for something while clients go on: what they write tells watchers of all that went before.
+    /// Waits for a condition while clients keep writing, which advances the watchers.
     async fn until(
         &mut self,
         what: &str,
@@ -143,7 +142,7 @@ impl Scenario<'_> {
         if voters.len() != expected {
             return Some(format!("of {} machines that may, {} vote", able.len(), names(voters)));
         }
-        // Somebody gets up for who is preferred. Who is off then has not lost its vote by that.
+        // A voter may be demoted for a preferred machine; that is not a demotion for rebooting.
         let voters: Vec<u16> = voters.iter().copied().map(node_of).collect();
         let is_ordinary = |node: &u16| !is_preferred(self.cluster, *node);
         let waits = able.iter().find(|node| !voters.contains(node) && !is_ordinary(node));
@@ -157,7 +156,7 @@ impl Scenario<'_> {
         voters.into_iter().flatten().map(node_of).collect()
     }
 
-    /// A machine for the place of one that will be lost: it was never there, or was lost itself, and another has its seat.
+    /// Picks a replacement machine: unused, or destroyed and already replaced.
     fn newcomer(&self) -> Option<u16> {
         let members = roll(self.cluster)?.membership.members;
         let is_free = |node: &u16| {
@@ -178,7 +177,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// One that was off only to begin anew, and is on again by itself, keeps the blank disk that it runs from.
+    /// Boots a machine with a new disk, unless it has already restarted itself with a blank one.
     fn boot_with_a_new_disk(&self, node: u16) {
         if self.cluster.life(node).is_none() {
             self.cluster.replace_disk(node);
@@ -186,7 +185,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// A voter is lost for good, and another machine comes. Now and then that one is heard and hears nobody for a while.
+    /// Destroys a voter and adds a machine, sometimes behind a temporary one-way partition.
     async fn lose(&mut self) -> Result<(), Violation> {
         let Some(node) = self.newcomer() else { return self.reboot().await };
         let Some(victim) = pick(&self.voters()) else { return Ok(()) };
@@ -210,13 +209,12 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Most voters lose their power at once, and one that is left goes on without them. They come back, with their disks or with new
-    /// ones.
+    /// Fails a majority and recovers from a survivor. The others return with old or new disks.
     async fn lose_most(&mut self) -> Result<(), Violation> {
         self.settle().await?;
         let (cluster, mut lost) = (self.cluster, self.voters());
         let majority = lost.len() / 2 + 1;
-        // One that has its vote for a moment only may not know it yet, and could not go on.
+        // A newly promoted voter may not know its role yet, and cannot be recovered.
         let knows = |node: &u16| {
             let status = cluster.store(*node).map(|store| store.status());
             status.is_some_and(|it| it.membership.is_voter(it.member))
@@ -242,9 +240,9 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// A voter is off for less than the cluster waits.
+    /// Reboots a voter within the replacement timeout.
     async fn reboot(&mut self) -> Result<(), Violation> {
-        // One that is preferred may have been off to begin anew when all seemed settled: it takes a seat by right.
+        // A preferred machine may have been restarting, and can still legitimately displace a voter.
         self.settle().await?;
         let Some(node) = pick(&self.voters()) else { return Ok(()) };
         self.judge.reboots = Some(node);
@@ -256,7 +254,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// An administrator says whether a machine may vote. Three always may.
+    /// Changes a machine's eligibility, keeping at least three eligible.
     async fn say(&mut self) -> Result<(), Violation> {
         let running = self.cluster.running();
         let Some(node) = pick(&running) else { return Ok(()) };
@@ -271,11 +269,11 @@ impl Scenario<'_> {
         let key = ObjectKey::new(resources::MACHINES, "", name_of(node));
         let patch = json!({"spec": {"voting": word}});
         self.access.insist(Request::Patch { key, part: None, patch }).await;
-        // It is told to everybody before it is judged by.
+        // Let the change propagate before checking against it.
         self.all_is_told().await
     }
 
-    /// Every voter takes writes and reads, and tells the whole history.
+    /// Checks that every voter serves reads, writes and the full history.
     async fn prove(&mut self) -> Result<(), Violation> {
         let end = executor::with(|core| core.now()) + FINDS_ITS_VOTERS;
         for node in self.voters() {

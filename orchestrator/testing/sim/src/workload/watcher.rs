@@ -1,4 +1,4 @@
-//! A watcher of one prefix from somewhere in the past, held against the history event by event.
+//! Prefix watcher that starts at a past revision and checks each event against the history.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::consistency::Violation;
 use crate::executor;
 use crate::runtime::{SimRuntime, join_in};
 
-/// Watches on a random member for a while, in that member's life.
+/// Watches a random member for a while, as one of its tasks.
 pub(super) async fn watch(cluster: Cluster) {
     let numbers = cluster.numbers();
     let (node, prefix, lasts) = executor::with(|core| {
@@ -61,14 +61,13 @@ impl Watcher {
         }
     }
 
-    /// The events after what was seen and up to `progress` must be the history's, all of them, in its order. False while
-    /// the history does not reach that far, because no auditor has been polled since.
+    /// Checks that a batch equals the history up to `progress`. Returns false if the history has not reached it yet.
     fn check(&mut self, batch: &[std::sync::Arc<WatchEvent>], progress: u64) -> bool {
         let mut ledger = self.cluster.ledger();
         if ledger.history().end() < progress {
             return false;
         }
-        // Who is taken in after a recovery is told all that was before, too.
+        // A member that joins after a recovery also replays earlier events.
         if progress <= ledger.history().start() {
             self.seen = progress;
             return true;

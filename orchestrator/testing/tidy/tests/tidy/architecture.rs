@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Past this, a file has two things in it.
+/// Longer files should be split.
 const LINES_MAX: usize = 700;
 
 fn root() -> PathBuf {
@@ -20,7 +20,7 @@ fn sources() -> Vec<PathBuf> {
 }
 
 #[test]
-fn files_say_what_they_are_and_hold_one_thing() {
+fn source_files_have_headers_and_bounded_length() {
     let mut wrong = Vec::new();
     for file in sources() {
         let text = std::fs::read_to_string(&file).expect("a source file");
@@ -39,9 +39,9 @@ fn files_say_what_they_are_and_hold_one_thing() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// `docs/security.md` names the tests that show it.
+/// Checks that the tests cited in `docs/security.md` exist.
 #[test]
-fn every_attack_has_its_tests_or_an_issue() {
+fn security_page_cites_existing_tests() {
     let page = std::fs::read_to_string(root().join("docs/security.md")).expect("the page");
     let rows = page.lines().skip_while(|line| *line != "| attack | tests |").skip(2);
     let all: Vec<String> =
@@ -60,12 +60,12 @@ fn every_attack_has_its_tests_or_an_issue() {
     assert!(attacks > 0, "no table of attacks");
 }
 
-/// What Kubernetes 1.36 names as conformance.
+/// The number of conformance tests in Kubernetes 1.36.
 const BEHAVIOURS: usize = 446;
 
-/// `docs/conformance.md` says of each behaviour which tests show it, which kind it waits for, or which words of `docs/not-yet.md` say why not.
+/// Checks that each row of `docs/conformance.md` cites existing tests, an unserved kind, or text in `docs/not-yet.md`.
 #[test]
-fn every_behaviour_has_its_tests_or_what_it_waits_for() {
+fn conformance_page_cites_existing_tests_or_limitations() {
     let read = |path: &Path| std::fs::read_to_string(path).expect("a file");
     let page = read(&root().join("docs/conformance.md"));
     let not_yet = read(&root().join("docs/not-yet.md"));
@@ -119,8 +119,8 @@ fn every_behaviour_has_its_tests_or_what_it_waits_for() {
 }
 
 #[test]
-fn nothing_is_left_for_later_or_skipped() {
-    // Written apart, so that this file does not name them.
+fn sources_have_no_skipped_tests_or_placeholders() {
+    // Split, so that this file does not match itself.
     let forbidden = ["#[ign", "to", "unimpl"].map(str::to_owned);
     let endings = ["ore", "do!(", "emented!("];
     let needles: Vec<String> =

@@ -1,5 +1,4 @@
-//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/podium/src/doc_tests.rs`; that their commands do
-//! what they say: `podium-e2e docs`.
+//! Static documentation checks. The CLI's tests parse the documented commands, and `podium-e2e docs` runs them.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +6,10 @@ use podium_tidy::markdown::{self, DocPage, TASKS};
 use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
-/// What a block that is run may begin a command with: every machine that runs the campaign has it.
+/// Commands that runnable blocks may use, because every test host has them.
 const PROGRAMS: [&str; 8] = ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar"];
 
-/// The file that a link of `page` leads to, if there is one; and the heading that it names.
+/// Resolves a link to an existing file, if any, and its anchor.
 fn target<'a>(page: &DocPage, link: &'a str) -> (Option<PathBuf>, Option<&'a str>) {
     let (file, anchor) = link.split_once('#').map_or((link, None), |(file, it)| (file, Some(it)));
     let own = project().join(&page.path);
@@ -29,7 +28,7 @@ fn leads_somewhere(page: &DocPage, link: &str, all: &[DocPage]) -> bool {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn documentation_links_resolve() {
     let all = markdown::all().expect("the pages");
     let mut wrong = Vec::new();
     for page in &all {
@@ -57,7 +56,7 @@ fn every_page_is_in_the_index() {
 }
 
 #[test]
-fn every_block_of_a_task_is_run_or_says_why_not() {
+fn task_blocks_are_runnable_or_marked_as_not_run() {
     let all = markdown::all().expect("the pages");
     let (mut run, mut wrong) = (0, Vec::new());
     for page in all.iter().filter(|page| page.path.starts_with(TASKS)) {
@@ -90,7 +89,7 @@ fn expanded(path: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_map_names_no_file_that_is_gone() {
+fn architecture_page_paths_exist() {
     let all = markdown::all().expect("the pages");
     let map = all.iter().find(|it| it.path == Path::new("ARCHITECTURE.md")).expect("the map");
     let is_from_the_top = |span: &&String| {
@@ -107,7 +106,7 @@ fn the_map_names_no_file_that_is_gone() {
 }
 
 #[test]
-fn a_promise_is_a_whole_line() {
+fn expected_output_must_match_whole_line() {
     let keeps = |promise: &str, printed| {
         Step { prints: vec![promise.to_owned()], ..Step::default() }.judge(true, printed).is_ok()
     };

@@ -1,4 +1,4 @@
-//! Each mistake is found, by a seed and for what it does to the volume.
+//! Mutation tests: each injected bug must cause its expected volume damage for some seed.
 
 use podium_replicated_volumes::planted_bugs::{self, Bug};
 
@@ -7,7 +7,7 @@ use crate::simulation::Simulation;
 
 const SEEDS: u64 = 3_000;
 
-/// The first world in which something is found that begins with one of these words.
+/// Returns the first run whose violation starts with one of `harms`.
 fn find(bug: Option<Bug>, flaw: Option<KernelDefect>, harms: &[&str]) -> Simulation {
     planted_bugs::plant(bug);
     let found = (1..=SEEDS).find_map(|seed| {
@@ -27,14 +27,14 @@ const DAMAGE: [&str; 5] =
     ["too few replicas", "a lost write", "two writers", "copies differ", "no copy is in sync"];
 
 #[test]
-fn each_wrong_decision_damages_a_volume() {
+fn each_injected_bug_damages_a_volume() {
     for bug in Bug::ALL {
         find(Some(*bug), None, &DAMAGE);
     }
 }
 
 #[test]
-fn each_trap_of_the_kernel_damages_a_volume() {
+fn each_kernel_flaw_damages_a_volume() {
     for flaw in [
         KernelDefect::NoGates,
         KernelDefect::Reconnects,
@@ -47,7 +47,7 @@ fn each_trap_of_the_kernel_damages_a_volume() {
 }
 
 #[test]
-fn the_api_would_have_refused_those_that_show_in_the_record() {
+fn validation_rejects_bugs_visible_in_volume_status() {
     let bugs =
         [Bug::StaleTakesOver, Bug::OthersStayInSync, Bug::LastCopyStale, Bug::OfferAfterReboot];
     for bug in bugs {

@@ -1,4 +1,4 @@
-//! One fault at a time, at the default timings: what happens, and how soon.
+//! Single-fault scenarios for replicated volumes, with their outcomes and durations at default timings.
 
 use podium_types::kinds::podium::replicated_volume::{
     AcceptedLoss, ReplicatedVolumeSpec, ReplicatedVolumeStatus, SnapshotPhase, transition,
@@ -9,7 +9,7 @@ use crate::simulation::{Node, Simulation, Time};
 
 const FOR_GOOD: Time = 10_000_000;
 
-/// Tells a story for some seeds, each from a whole volume whose pod writes on node 0. Copy 1 is there, copy 2 on node 1.
+/// Runs a scenario for several seeds, from a healthy volume with its pod and replica 1 on node 0, and replica 2 on node 1.
 fn story(copies: u32, tell: impl Fn(&mut Simulation)) {
     for seed in 1..=20 {
         let mut world = Simulation::new(seed, Some(copies));
@@ -50,7 +50,7 @@ fn runs_on(node: Node) -> impl Fn(&Simulation) -> bool {
 }
 
 #[test]
-fn a_dead_writers_volume_is_open_elsewhere_a_second_after_it_is_asked_for() {
+fn volume_fails_over_within_a_second_of_mount_request() {
     story(2, |world| {
         world.harm(0, Fault::PowerCut, FOR_GOOD);
         world.pass(5_000);
@@ -61,7 +61,7 @@ fn a_dead_writers_volume_is_open_elsewhere_a_second_after_it_is_asked_for() {
 }
 
 #[test]
-fn a_copy_that_hangs_stalls_the_writer_for_two_seconds() {
+fn hung_replica_stalls_writes_for_two_seconds() {
     story(3, |world| {
         world.harm(1, Fault::Pause, 20_000);
         within(world, 2_400, |it| count(it, "legs given up") == 1);
@@ -72,7 +72,7 @@ fn a_copy_that_hangs_stalls_the_writer_for_two_seconds() {
 }
 
 #[test]
-fn a_short_cut_that_the_store_has_missed_is_healed_without_a_resync() {
+fn short_unrecorded_partition_heals_without_resync() {
     story(3, |world| {
         world.harm(0, Fault::Overlay, 7_000);
         world.harm(0, Fault::NoQuorum, 7_000);
@@ -84,7 +84,7 @@ fn a_short_cut_that_the_store_has_missed_is_healed_without_a_resync() {
 }
 
 #[test]
-fn a_writer_that_is_cut_off_kills_its_pod_and_returns_as_a_copy() {
+fn isolated_primary_kills_its_pod_and_rejoins_as_replica() {
     story(2, |world| {
         world.harm(0, Fault::Cable, 30_000);
         world.placed = Some(1);
@@ -95,7 +95,7 @@ fn a_writer_that_is_cut_off_kills_its_pod_and_returns_as_a_copy() {
 }
 
 #[test]
-fn a_node_that_only_misses_the_voters_kills_nobody() {
+fn losing_only_the_voters_kills_no_pod() {
     story(2, |world| {
         world.harm(0, Fault::Deaf, 60_000);
         world.pass(50_000);
@@ -123,7 +123,7 @@ fn without_a_quorum_a_healthy_volume_runs_and_a_failure_freezes_it() {
 }
 
 #[test]
-fn when_both_machines_lose_power_either_may_go_on_alone() {
+fn either_replica_recovers_alone_after_double_power_loss() {
     for survivor in [0, 1] {
         story(2, |world| {
             world.harm(survivor, Fault::PowerCut, 20_000);
@@ -137,7 +137,7 @@ fn when_both_machines_lose_power_either_may_go_on_alone() {
 }
 
 #[test]
-fn the_pod_outlives_the_writers_own_disk() {
+fn pod_survives_failure_of_primary_disk() {
     story(2, |world| {
         world.harm(0, Fault::BadDisk, 30_000);
         within(world, 5_000, |it| !it.store.volume().is_in_sync(1));
@@ -148,7 +148,7 @@ fn the_pod_outlives_the_writers_own_disk() {
 }
 
 #[test]
-fn a_stale_copy_stays_closed_until_the_loss_is_accepted() {
+fn stale_replica_is_not_promoted_until_loss_is_accepted() {
     story(2, |world| {
         world.harm(1, Fault::PowerCut, 10_000);
         world.pass(9_000);
@@ -162,7 +162,7 @@ fn a_stale_copy_stays_closed_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn an_accepted_loss_is_void_once_a_copy_in_sync_has_returned() {
+fn accepted_loss_is_cancelled_when_in_sync_replica_returns() {
     for fault in [Fault::PowerCut, Fault::Cable] {
         story(2, |world| {
             world.harm(1, Fault::PowerCut, 40_000);
@@ -177,7 +177,7 @@ fn an_accepted_loss_is_void_once_a_copy_in_sync_has_returned() {
 }
 
 #[test]
-fn a_volume_is_handed_over_between_living_nodes_and_kills_nobody() {
+fn handover_between_live_nodes_kills_no_pod() {
     story(3, |world| {
         world.placed = None;
         within(world, 2_000, Simulation::is_whole);
@@ -189,7 +189,7 @@ fn a_volume_is_handed_over_between_living_nodes_and_kills_nobody() {
 }
 
 #[test]
-fn a_volume_without_a_pod_is_moved_and_grown_and_closed_again() {
+fn unused_volume_is_moved_expanded_and_closed() {
     story(2, |world| {
         world.placed = None;
         world.order_copy();
@@ -201,7 +201,7 @@ fn a_volume_without_a_pod_is_moved_and_grown_and_closed_again() {
 }
 
 #[test]
-fn a_snapshot_takes_a_copy_away_for_a_moment_and_the_pod_goes_on() {
+fn snapshot_briefly_detaches_replica_without_stopping_pod() {
     story(2, |world| {
         world.order_snapshot(2);
         within(world, 500, |it| count(it, "legs given up") == 1);
@@ -213,7 +213,7 @@ fn a_snapshot_takes_a_copy_away_for_a_moment_and_the_pod_goes_on() {
 }
 
 #[test]
-fn the_api_lets_a_node_with_a_stale_copy_do_no_harm() {
+fn validation_rejects_unsafe_updates_from_stale_replica() {
     story(3, |world| {
         world.harm(1, Fault::PowerCut, FOR_GOOD);
         world.pass(5_000);
@@ -240,7 +240,7 @@ fn the_api_lets_a_node_with_a_stale_copy_do_no_harm() {
 }
 
 #[test]
-fn the_api_lets_no_order_give_up_the_last_copy_in_sync_or_use_a_number_twice() {
+fn spec_cannot_drop_last_in_sync_replica_or_reuse_id() {
     story(2, |world| {
         world.harm(1, Fault::PowerCut, FOR_GOOD);
         world.pass(5_000);

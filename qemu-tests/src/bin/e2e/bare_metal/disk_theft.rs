@@ -1,4 +1,4 @@
-//! A thief takes the disk of a voter that has a TPM. That its own machine opens it again, [`super::secure_boot`] shows.
+//! Disk theft test: the disk of a voter with a TPM reveals nothing. [`super::secure_boot`] tests that its own machine can unlock it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -13,12 +13,12 @@ use podium_qemu_tests::scenario::{Rig, podium};
 use super::{Metal, to_ready};
 
 const SECRET: &str = "what-a-thief-must-not-read";
-/// dm-crypt's.
+/// The dm-crypt sector size.
 const BLOCK_BYTES: usize = 4096;
 
 pub(crate) fn the_disk_of_a_voter_with_a_tpm_opens_no_secret(metal: &Metal) -> anyhow::Result<()> {
     let mut options = metal.options("stolen", 1)?;
-    // All of it is read.
+    // A small disk, because the test reads all of it.
     options.disk_mebibytes = 2 << 10;
     let mut rig = Rig::prepare(&options)?;
     let folder = rig.cluster.layout().cluster();
@@ -40,7 +40,7 @@ pub(crate) fn the_disk_of_a_voter_with_a_tpm_opens_no_secret(metal: &Metal) -> a
 
     let vm = rig.cluster.machine(0);
     println!("{} blocks of STATE are written, and all are noise", noise(&vm.disk())?);
-    // The boot partition too.
+    // The search includes the boot partition.
     let token = std::fs::read_to_string(folder.join("token"))?;
     for secret in [SECRET, token.trim()] {
         ensure!(vm.flip_bits(secret.as_bytes())? == 0, "the disk shows a secret");
@@ -51,8 +51,8 @@ pub(crate) fn the_disk_of_a_voter_with_a_tpm_opens_no_secret(metal: &Metal) -> a
     Ok(())
 }
 
-/// Shows that there is no file to be found on STATE, whatever it holds: behind the head, each block is blank or has nearly all values
-/// that a byte can have, none of them often. Gives the number of those that are not blank.
+/// Checks that STATE looks encrypted: after the header, each block is blank or has a near-uniform byte distribution. Returns the number of
+/// non-blank blocks.
 fn noise(disk: &Path) -> anyhow::Result<usize> {
     let (file, state) = (File::open(disk)?, partition(disk, 2)?);
     let (mut block, mut written) = ([0; BLOCK_BYTES], 0);

@@ -1,4 +1,4 @@
-//! The image on the cards and disks that QEMU has, from media, and with configs that no hypervisor offers.
+//! Hardware tests: QEMU's NIC and disk models, installation media, and machine configs from disks and servers.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -14,7 +14,7 @@ use podium_switch::OutsidePort;
 
 use super::{Metal, to_ready};
 
-/// Each boots from its own disk image, which has been qcow2 in between.
+/// Boots each image from its own disk image, after a round trip through qcow2.
 pub(crate) fn both_images_are_weighed(metal: &Metal) -> anyhow::Result<()> {
     for (name, folder) in [("cloud", image()?), ("metal", metal.folder.join("image"))] {
         let mut rig =
@@ -51,7 +51,7 @@ pub(crate) fn both_images_are_weighed(metal: &Metal) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A CD with a config forms a cluster; a stick without one is set up, and joins.
+/// A CD with a config bootstraps a cluster. A machine that boots a USB drive without a config is set up and joins.
 pub(crate) fn media_install_it(metal: &Metal) -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&metal.options("installs", 2)?)?;
     let config = rig.config_with("machine: {install: {disk: {kind: nvme, serial: disk0}}}")?;
@@ -101,13 +101,13 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
             )?;
             podium(&["machine", "setup", &address, "--fingerprint", &fingerprint, "--file", &file])
         };
-        // The disk may come late.
+        // The kernel may detect the disk late.
         let refusal = rig.until("a refusal", |rig| {
             refused(set_up(rig, "{disk: {model: 'QEMU*'}}"), "holds data").map(Some)
         })?;
         println!("{refusal}");
         ensure!(written()? == before, "the foreign disk was written to");
-        // And so may the stick, which has the image.
+        // The USB drive with the image may also be detected late.
         rig.until("the stick", |rig| {
             set_up(rig, "{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}").map(Some)
         })?;
@@ -122,7 +122,7 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
     rig.wait_for_line(1, &["/dev/sda is blank"]).map(drop)
 }
 
-/// The small image, which is what clouds boot.
+/// Uses the small image that cloud machines boot.
 pub(crate) fn configs_come_from_disks_and_servers(metal: &Metal) -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&blank("metal-nocloud")?)?;
     let (iso, mut make) = (metal.file("seed.iso"), Command::new("xorriso"));
@@ -145,7 +145,7 @@ pub(crate) fn configs_come_from_disks_and_servers(metal: &Metal) -> anyhow::Resu
     let machine = rig.cluster.machine(0);
     machine.board.offers_config = false;
     machine.add_to_command_line(&format!("podium.config=http://{GATEWAY}/{{mac}}"));
-    // The first answer is no config: the machine asks again, and does not open itself to everybody.
+    // The first response is not a config. The machine must retry instead of entering unauthenticated setup.
     let serving = std::thread::spawn(move || {
         let serve = |body: &str| {
             let (mut stream, mut request) = (server.accept()?.0, [0; 2048]);
@@ -162,6 +162,9 @@ pub(crate) fn configs_come_from_disks_and_servers(metal: &Metal) -> anyhow::Resu
     to_ready(&mut rig, 0, "a URL on the command line", |_| Ok(()))?;
     let request = serving.join().ok().context("the server")??;
     ensure!(request.starts_with("GET /52:54:"), "{request}");
-    ensure!(!rig.console(0).contains("--fingerprint"), "it has waited for anybody");
+    ensure!(
+        !rig.console(0).contains("--fingerprint"),
+        "the machine entered setup mode instead of retrying"
+    );
     Ok(())
 }

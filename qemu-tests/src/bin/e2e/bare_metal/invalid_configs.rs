@@ -1,4 +1,4 @@
-//! Configs that a worker must not be left with, applied through its cluster. Each is refused or undone, within a minute.
+//! Invalid machine configs, applied to a worker through the API. Each must be rejected or rolled back within a minute.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use super::Metal;
 
 const WORKER: u16 = 1;
 const UNDONE: Duration = Duration::from_secs(60);
-const SILENT: &str = "did not answer with it";
+const SILENT: &str = "did not respond with the new config";
 
-/// What is wrong, `machine:`, and what `podium machine apply` says against it.
+/// Test cases: description, `machine:` section, and the expected error of `podium machine apply`.
 const BAD: [(&str, &str, &str); 18] = [
     ("a key with a typing error", "netwrok: {dhcp: true}", "machine.netwrok"),
     ("an address that is none", "network: {address: 10.77.0.311/24}", "machine.network.address"),
@@ -82,7 +82,7 @@ pub(crate) fn bad_ones_are_undone(metal: &Metal) -> anyhow::Result<()> {
         adjust_one: |machine, config| config.cluster.expect = Some((machine != WORKER).into()),
         ..metal.options("configs", 2)?
     })?;
-    // What is applied is the worker's.
+    // Base the changes on the worker's config.
     let (shared, own) = (
         rig.cluster.layout().machine_config(),
         rig.cluster.machine(WORKER).options().config.clone(),
@@ -96,7 +96,7 @@ fn all_are_undone(rig: &mut Rig) -> anyhow::Result<()> {
         let file = rig.config_with(&format!("machine: {{{machine}}}"))?;
         undone(rig, what, words, |rig| apply(rig, &file))?;
     }
-    // The rig's registry, trusted by another authority than its own.
+    // Configure the local registry with the wrong CA.
     let file = rig.config_with("")?;
     let text = std::fs::read_to_string(&file)?;
     let (head, rest) = text.split_once("registries:").context("no registries")?;
@@ -138,8 +138,14 @@ fn undone(
         took.as_secs_f64(),
         said.split("podium: ").last().unwrap_or_default()
     );
-    ensure!(rig.podium(&["machine", "config", "n2"])? == before, "{what}: it has another config");
-    ensure!(took <= UNDONE * rig.cluster.accelerator().0.timings_factor(), "{what}: too late");
+    ensure!(
+        rig.podium(&["machine", "config", "n2"])? == before,
+        "{what}: the previous config was not restored"
+    );
+    ensure!(
+        took <= UNDONE * rig.cluster.accelerator().0.timings_factor(),
+        "{what}: the rollback took too long"
+    );
     rig.wait_ready()
 }
 

@@ -1,4 +1,4 @@
-//! Machines with nothing on their disks are switched on beside a cluster.
+//! Network boot tests: machines with blank disks boot from a running cluster.
 
 use anyhow::ensure;
 use podium_local_cluster::links::machine_name;
@@ -25,7 +25,7 @@ pub(crate) fn a_cluster_boots_its_next_machines(metal: &Metal) -> anyhow::Result
     }
     let label = "jsonpath={.items[*].metadata.name}";
     ensure!(rig.kubectl.run(&["get", "nodes", "-l", "came=late", "-o", label])? == "n2 n3");
-    // Three machines would be three voters, if they might.
+    // All three machines would be voters if they were eligible.
     let voting = rig.kubectl.run(&["get", "machines", "-o", "jsonpath={.items[*].spec.voting}"])?;
     ensure!(voting == "Allowed" && rig.voters()?.len() == 1, "{voting}");
     Ok(())
@@ -41,7 +41,10 @@ fn approve(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
         rig.podium(&["machine", "approve", &name, "--fingerprint", "1234"]),
         "has the fingerprint",
     )?;
-    ensure!(!rig.console(machine).contains("installing"), "it has not waited");
+    ensure!(
+        !rig.console(machine).contains("installing"),
+        "the machine installed itself before approval"
+    );
     print!("{}", rig.podium(&["machine", "approve", &name, "--fingerprint", &fingerprint])?);
     rig.wait_for_line(machine, &["rebooting: installed to"])?;
     rig.wait_for_line(machine, &["slots", "is on trial"]).map(drop)

@@ -1,4 +1,4 @@
-//! Secure Boot under OVMF, and a STATE that swtpm opens.
+//! Secure Boot tests under OVMF, with a STATE partition that swtpm unlocks.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
 use super::{Metal, to_ready};
 
-/// The name of an object.
+/// Name of the object that must survive every reboot.
 const MARK: &str = "what-outlives-all-this";
 
 pub(crate) fn only_our_image_opens_state(metal: &Metal) -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ pub(crate) fn only_our_image_opens_state(metal: &Metal) -> anyhow::Result<()> {
         .and_then(|()| another_firmware_opens_it(&mut rig))
         .and_then(|()| another_machine_needs_the_key(&mut rig, &folder, &key));
     steps.with_context(|| rig.cluster.consoles())?;
-    ensure!(rig.written(0)?.contains(MARK), "what was written is lost");
+    ensure!(rig.written(0)?.contains(MARK), "a stored object was lost");
     rig.cluster.inject(&Fault::PowerOff(0))?;
     let token = std::fs::read_to_string(folder.join("token"))?;
     let shown = rig.cluster.machine(0).flip_bits(token.trim().as_bytes())?;
@@ -67,7 +67,7 @@ fn an_upgrade_opens_it(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One that is signed, and has another letter in its command line since.
+/// Changes one character of a signed image's kernel command line, and checks that it no longer boots.
 fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
     let original = BaseImage::read(&OsImage::open(&metal.folder.join("image"))?)?;
     let (version, signer) = (original.later(2), Some(Signer::open(&metal.folder.join("key"))?));
@@ -104,7 +104,7 @@ fn another_machine_needs_the_key(rig: &mut Rig, folder: &Path, key: &str) -> any
                     .concat(),
             )
         };
-        refused(run("setup", ["--file", &rig.config_with("")?]), "waits for no config")?;
+        refused(run("setup", ["--file", &rig.config_with("")?]), "not waiting for a config")?;
         refused(run("unlock", ["--key", &other]), "not the recovery key")?;
         run("unlock", ["--key", key]).map(drop)
     })?;

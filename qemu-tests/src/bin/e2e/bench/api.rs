@@ -1,5 +1,5 @@
-//! Requests a second to the API alone (`orchestrator/api/server/examples/serve`): one member on this machine's disk, TLS with a client
-//! certificate, ConfigMaps of half a kilobyte as JSON, and clients that each have a connection and wait for each answer.
+//! API server throughput benchmark (`orchestrator/api/server/examples/serve`): one member on the host's disk, mutual TLS, 0.5 KB ConfigMaps
+//! in JSON, and closed-loop clients with one connection each.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -18,16 +18,16 @@ use super::Bench;
 use super::statistics::{Table, median, quantile, spread};
 
 const ROUNDS: usize = 5;
-/// Nearly as many connections as administrators may have.
+/// Just below the connection limit for administrators.
 const WATCHERS: usize = 180;
 const CHANGES: usize = 100;
-/// No answer is waited for longer.
+/// Request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Where the many are made, and where the five hundred are that are listed.
+/// Collections for the create benchmark and for the 500 listed objects.
 pub(crate) const MANY: &str = "/api/v1/namespaces/default/configmaps";
 const LISTED: &str = "/api/v1/namespaces/kube-public/configmaps";
 
-/// What [`round`] gives, and with how many digits it is told.
+/// Label and decimal places of each result of [`round`].
 const ROWS: [(&str, usize); 7] = [
     ("creates a second, 1 client", 0),
     ("creates a second, 32 clients", 0),
@@ -59,7 +59,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     Ok(table.finish())
 }
 
-/// Of a new server. Counts are fixed and not times, so that every server has as many objects in the end.
+/// Measures a fresh server. Request counts are fixed instead of durations, so every server ends with the same number of objects.
 fn round(program: &Path, folder: &Path) -> anyhow::Result<[f64; ROWS.len()]> {
     let (server, api) = start(program, folder)?;
     let create = |path: &'static str, prefix: &'static str| {
@@ -79,8 +79,9 @@ pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Htt
     let mut command = Command::new(program);
     command.arg("0").arg(folder).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut server = Child::spawn(command).with_context(|| program.display().to_string())?;
-    // Its first line says that it has written the file.
-    BufReader::new(server.take_stdout().context("it is piped")?).read_line(&mut String::new())?;
+    // The server prints its first line after it has written the file.
+    BufReader::new(server.take_stdout().context("stdout is not piped")?)
+        .read_line(&mut String::new())?;
     let config = std::fs::read_to_string(folder.join("kubeconfig"))?;
     let behind = |words: &str| {
         let rest = config.split_once(words).map(|(_, rest)| rest);
@@ -105,7 +106,7 @@ pub(crate) fn config_map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": "x".repeat(500)}})
 }
 
-/// Answers a second, when so many clients share so many requests: method, path and body by its number.
+/// Splits the requests among the clients and returns responses per second. A callback builds each request from its index.
 pub(crate) fn rate(
     api: &HttpsClient,
     clients: usize,
@@ -131,7 +132,7 @@ pub(crate) fn rate(
     Ok(requests as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Milliseconds from each write's beginning until each watcher has it.
+/// Returns the latency in milliseconds from the start of each write to its delivery to each watcher.
 fn watch(api: &HttpsClient) -> anyhow::Result<Vec<f64>> {
     let list = api.get(LISTED)?.json()?;
     let from = list["metadata"]["resourceVersion"].as_str().context("a list has a revision")?;
@@ -140,7 +141,7 @@ fn watch(api: &HttpsClient) -> anyhow::Result<Vec<f64>> {
     for _ in 0..WATCHERS {
         let mut events = api.session_within(LIMIT)?.watch(&path)?.ok().context("no watch")?;
         let tell = tell.clone();
-        // It ends with the server.
+        // The thread exits with the server.
         std::thread::spawn(move || {
             while matches!(events.next_line(), Ok(Some(_))) && tell.send(Instant::now()).is_ok() {}
         });

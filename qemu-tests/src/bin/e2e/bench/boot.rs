@@ -1,6 +1,6 @@
-//! From QEMU's start to process 1 to Ready, phase by phase, and the same kernel with a program that does nothing.
+//! Boot time benchmark: QEMU start to PID 1 to Ready, by phase, compared with a minimal init on the same kernel.
 //!
-//! The rounds alternate, so that a host that becomes busy spoils all columns alike.
+//! The variants alternate, so that host load affects all of them equally.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use super::statistics::{Table, judged, median, spread};
 
 const ROUNDS: usize = 5;
 const LIMIT: Duration = Duration::from_secs(120);
-/// How finely the console is looked at: what it adds to a figure.
+/// Console poll interval, which bounds the measurement error.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// One boot; seconds of the host's clock since QEMU was started, and milliseconds of the machine's own.
+/// Timings of one boot: host seconds since QEMU started, and milliseconds by the guest clock.
 #[derive(Default)]
 struct Boot {
     process_1: f64,
@@ -90,7 +90,7 @@ fn phases(blank: &[Boot], again: &[Boot]) -> String {
     table.finish()
 }
 
-/// Boots the machine's disk as it is, and presses the power button once all is up.
+/// Boots the existing disk, and shuts down when the machine is ready.
 fn boot_podium(bench: &mut Bench) -> anyhow::Result<Boot> {
     let vm = bench.cluster.machine(0);
     let started = Instant::now();
@@ -127,13 +127,13 @@ fn boot_podium(bench: &mut Bench) -> anyhow::Result<Boot> {
     Ok(boot)
 }
 
-/// `[   3.071] text`: when by the machine's clock, and what.
+/// Parses `[   3.071] text` into the guest timestamp and the text.
 fn stamped(line: &str) -> Option<(f64, &str)> {
     let (stamp, text) = line.strip_prefix('[')?.split_once("] ")?;
     Some((stamp.trim().parse().ok()?, text))
 }
 
-/// A phase's end, its name, and its milliseconds.
+/// Parses a boot phase line into its end time, name and duration in milliseconds.
 fn phase(line: &str) -> Option<(f64, &str, f64)> {
     let (stamp, text) = stamped(line)?;
     let mut words = text.split_whitespace();
@@ -141,7 +141,7 @@ fn phase(line: &str) -> Option<(f64, &str, f64)> {
     (words.next() == Some("ms")).then_some((stamp, name, took))
 }
 
-/// Seconds until the program that does nothing is process 1.
+/// Returns the seconds until the minimal init runs as PID 1.
 fn boot_bare(bench: &Bench) -> anyhow::Result<f64> {
     let mut bare = BaselineVm::start(bench, "bare", "")?;
     let at = bare.process_1()?;
@@ -149,7 +149,7 @@ fn boot_bare(bench: &Bench) -> anyhow::Result<f64> {
     Ok(at)
 }
 
-/// The image's kernel with `bare_init`: as much memory and as many processors, no disk and no link.
+/// Baseline VM: the image's kernel with `bare_init`, the same memory and vCPUs, and no disk or NIC.
 pub(crate) struct BaselineVm {
     started: Instant,
     pub(crate) process: Child,
@@ -157,7 +157,7 @@ pub(crate) struct BaselineVm {
 }
 
 impl BaselineVm {
-    /// `name` is one of several at a time; `words` go onto the kernel's command line.
+    /// Starts the VM. `name` distinguishes concurrent VMs, and `words` are extra kernel parameters.
     pub(crate) fn start(bench: &Bench, name: &str, words: &str) -> anyhow::Result<Self> {
         let console = bench.folder.join(format!("{name}.log"));
         let initramfs = bench.folder.join(format!("{name}.cpio"));
@@ -181,7 +181,7 @@ impl BaselineVm {
         Ok(Self { started, process: Child::spawn(command)?, console })
     }
 
-    /// Seconds from its start until its program was process 1; waits for that.
+    /// Waits for PID 1 and returns the seconds since the VM started.
     pub(crate) fn process_1(&self) -> anyhow::Result<f64> {
         let mut at = 0.0;
         follow(&self.console, |line| {
@@ -191,7 +191,7 @@ impl BaselineVm {
         Ok(at)
     }
 
-    /// Waits until it has powered off.
+    /// Waits until the VM powers off.
     pub(crate) fn wait_off(&mut self) -> anyhow::Result<()> {
         if self.process.wait_for(LIMIT)?.is_none() {
             bail!("the bare machine did not power off");
@@ -210,7 +210,7 @@ fn archive(program: &Path) -> anyhow::Result<Vec<u8>> {
     ])))
 }
 
-/// Reads a console until `enough` says so.
+/// Reads console lines until `enough` returns true.
 pub(crate) fn follow(path: &Path, mut enough: impl FnMut(&str) -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + LIMIT;
     let mut console = Console::open(path);

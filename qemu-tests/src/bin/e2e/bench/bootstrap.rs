@@ -1,4 +1,4 @@
-//! Three blank machines of one config, from QEMU's start until all are Ready, next to three that do nothing.
+//! Cluster bootstrap benchmark: time until three blank machines are Ready, compared with three minimal VMs.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -12,7 +12,7 @@ use super::single_node::LIMIT;
 use super::statistics::{Table, spread};
 
 const ROUNDS: usize = 5;
-/// The least that they have to work with.
+/// The minimum supported memory size.
 const MEMORY_MEBIBYTES: u32 = 256;
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
@@ -61,7 +61,7 @@ fn form(cluster: &mut Cluster) -> anyhow::Result<Vec<f64>> {
     })
 }
 
-/// Seconds until the last of three was process 1.
+/// Returns the seconds until the last of three minimal VMs reaches PID 1.
 fn boot_bare(bench: &Bench) -> anyhow::Result<f64> {
     let started = Instant::now();
     let names = ["bare-1", "bare-2", "bare-3"];

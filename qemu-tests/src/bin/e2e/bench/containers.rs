@@ -1,4 +1,4 @@
-//! The shipped shim on the host, beside crun. The shim's example `start_times` measures, and says how.
+//! Container start benchmark: the shim compared with crun on the host, measured by the shim's `start_times` example.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -21,7 +21,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         &["in", "Podium's shim", "crun, without overlay, filter and log", "goal"],
     );
     for (what, goal) in GOALS_MS {
-        let of = |who: &str| times.get(&format!("{who} {what}")).context("a figure is missing");
+        let of =
+            |who: &str| times.get(&format!("{who} {what}")).context("a measurement is missing");
         let (shim, crun) = (of("shim")?, of("crun")?);
         let goal = judged(median(shim), goal, "ms");
         table.row(&[what.to_owned(), spread(shim, 1), spread(crun, 1), goal]);

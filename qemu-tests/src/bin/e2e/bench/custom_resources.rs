@@ -1,5 +1,5 @@
-//! What custom kinds cost the API alone, beside a built-in one in the same server: objects of half a kilobyte, and definitions as large
-//! as those of the well-known operators.
+//! API server benchmark for custom resources, compared with a built-in kind: 0.5 KB objects, and CRDs as large as those of popular
+//! operators.
 
 use podium_client::https::HttpsClient;
 use serde_json::{Map, Value, json};
@@ -12,10 +12,10 @@ const ROUNDS: usize = 5;
 const CLIENTS: usize = 32;
 const OBJECTS: usize = 6_400;
 const DEFINITIONS: usize = 50;
-/// With their descriptions, about 200 kB.
+/// Number of schema fields; about 200 kB with their descriptions.
 const FIELDS: usize = 600;
 
-/// What [`round`] gives, and whether it is compared with the first.
+/// Label of each result of [`round`], and whether it is compared with the first.
 const ROWS: [(&str, bool); 5] = [
     ("ConfigMaps made a second, 32 clients", true),
     ("custom objects", true),
@@ -41,7 +41,7 @@ fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
     let (server, api) =
         start(&bench.programs.join("examples/serve"), &bench.folder.join("custom"))?;
     let kilobytes_each = |name: &str, fields: usize| {
-        // The first pays for what all share.
+        // The first CRD includes one-time shared costs.
         use_kind(&api, name, fields, None, 1)?;
         let before = resident(&server)?;
         (0..DEFINITIONS)
@@ -57,7 +57,7 @@ fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
     Ok([built_in, plain, ruled, small, large])
 }
 
-/// Defines a kind in a group of its own, with so many fields more than are used, and makes objects of it; gives how many a second.
+/// Creates a CRD in its own group with extra unused fields, creates objects, and returns the creations per second.
 fn use_kind(
     api: &HttpsClient,
     name: &str,

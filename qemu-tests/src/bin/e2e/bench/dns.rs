@@ -1,4 +1,4 @@
-//! The name server beside knot and unbound: the same names, on one processor, asked by dnsperf from another over the loopback.
+//! DNS server benchmark against Knot and Unbound: the same records, pinned to one CPU, queried over loopback by dnsperf on another.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -14,19 +14,19 @@ use podium_local_cluster::process::Child;
 use super::Bench;
 use super::statistics::{Table, median, processor_seconds, spread};
 
-/// Unpacked, for installed they would serve on this machine for good; with the libraries that not every machine has.
+/// The servers and their less common libraries. They are unpacked, because installing them would start services on the host.
 const PACKAGES: &str = "knot libbpf1 libcap-ng0 libdnssec9 libknot13 liblmdb0 liburcu8 libxdp1 libzscanner4 \
     unbound libevent-2.1-7 libexpat1 libnghttp2-14 libprotobuf-c1 libpython3.11";
 const ROUNDS: usize = 5;
 const ROUND_SECONDS: &str = "3";
-/// As a share of unbound's.
+/// Target throughput, as a fraction of Unbound's.
 const GOAL: f64 = 0.8;
-/// Podium's, knot's and unbound's.
+/// Ports of Podium, Knot and Unbound.
 const PORTS: [u16; 3] = [25_353, 25_354, 25_355];
 const AUTHORITY: &str =
     "cluster.local. 5 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5";
 
-/// Questions: what they are called, their file, and which share of them is for names that are not there.
+/// Query mixes: label, query file, and the expected NXDOMAIN fraction.
 const LOADS: [(&str, &str, f64); 2] = [("hits", "hits", 0.0), ("search lists", "searches", 0.75)];
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
@@ -58,7 +58,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     Ok(table.finish())
 }
 
-/// What the servers know, and what they are asked.
+/// Writes the zone data and query files.
 fn write_files(folder: &Path, services: u32) -> anyhow::Result<()> {
     let [mut ours, mut hits, mut searches] = [const { String::new() }; 3];
     let mut records = vec![AUTHORITY.to_owned(), "cluster.local. 5 IN NS ns.invalid.".to_owned()];
@@ -92,7 +92,7 @@ fn write_files(folder: &Path, services: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// In the order of [`PORTS`], all on the first processor.
+/// Starts the servers in the order of [`PORTS`], pinned to the first CPU.
 fn start(programs: &Path, tree: &Path, folder: &Path) -> anyhow::Result<Vec<Child>> {
     let libraries = ["lib", "usr/lib"].map(|it| tree.join(it).join("x86_64-linux-gnu"));
     let libraries = std::env::join_paths(libraries)?;
@@ -128,7 +128,7 @@ fn wait_for_zone(port: u16) -> anyhow::Result<()> {
     bail!("the server at port {port} does not know its names")
 }
 
-/// Answers for each second that the server has taken: dnsperf may be the slower of the two.
+/// Returns responses per server CPU-second, because dnsperf may be the bottleneck.
 fn round(server: &Child, port: u16, questions: &Path, absent: f64) -> anyhow::Result<f64> {
     let mut command = Command::new("taskset");
     command.args(["--cpu-list", "1", "dnsperf", "-s", "127.0.0.1", "-p", &port.to_string()]);
@@ -142,6 +142,6 @@ fn round(server: &Child, port: u16, questions: &Path, absent: f64) -> anyhow::Re
     let answers = count("Queries completed:").with_context(|| said.clone())?;
     let (found, denied) = (count("NOERROR").unwrap_or(0.0), count("NXDOMAIN").unwrap_or(0.0));
     let is_right = found + denied >= answers && (denied / answers - absent).abs() < 0.01;
-    ensure!(is_right && seconds > 0.0, "port {port} does not answer as the others:\n{said}");
+    ensure!(is_right && seconds > 0.0, "unexpected responses from port {port}:\n{said}");
     Ok(answers / seconds)
 }

@@ -1,5 +1,5 @@
-//! The least client of etcd that can put a load on it: `etcdserverpb.KV/Put` over gRPC (HTTP/2 without TLS), messages by hand; and that
-//! can ask a member who leads, and have another lead.
+//! Minimal etcd client for benchmarks: `etcdserverpb.KV/Put`, member status and leader transfer, over plaintext gRPC with hand-encoded
+//! messages.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,20 +11,20 @@ use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-/// Connections are shared by so many clients, over all members in turn.
+/// Connection limit. Clients share the connections, which are spread across the members.
 const CONNECTIONS_MAX: usize = 8;
 const START_LIMIT: Duration = Duration::from_secs(30);
-/// As in the store's example.
+/// The value size of the store's own benchmark.
 const VALUE_BYTES: usize = 1024;
 
-/// Who puts, where, and for how long.
+/// Clients, members and duration of a write load.
 pub(crate) struct Load {
     pub(crate) ports: Vec<u16>,
     pub(crate) clients: usize,
     pub(crate) span: Duration,
 }
 
-/// Puts until the time is over; the milliseconds that each took.
+/// Runs the load and returns each put's latency in milliseconds.
 pub(crate) fn put(load: &Load) -> anyhow::Result<Vec<f64>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -94,26 +94,26 @@ pub(crate) async fn put_one(sender: &mut Sender, key: &str) -> anyhow::Result<()
     call(sender, "KV/Put", &message).await.map(drop)
 }
 
-/// A member's id, and that of whom it follows.
+/// Returns the IDs of a member and of its leader.
 pub(crate) async fn status(sender: &mut Sender) -> anyhow::Result<(u64, u64)> {
     let status = call(sender, "Maintenance/Status", &[]).await?;
     let fields = fields(&status).context("a StatusResponse")?;
     let header = fields.get(&1).and_then(|header| header.1).context("its header")?;
     let header = self::fields(header).context("a ResponseHeader")?;
     let (member, _) = header.get(&2).context("member_id")?;
-    // Left out if it is 0: nobody leads.
+    // Protobuf omits the field when it is 0, which means no leader.
     let leader = fields.get(&4).map_or(0, |(leader, _)| *leader);
     Ok((*member, leader))
 }
 
-/// Has the leader, which must be the one that is asked, hand over to another member.
+/// Transfers leadership to member `to`. `sender` must be connected to the leader.
 pub(crate) async fn move_leader(sender: &mut Sender, to: u64) -> anyhow::Result<()> {
     let mut message = vec![1 << 3];
     varint(&mut message, to);
     call(sender, "Maintenance/MoveLeader", &message).await.map(drop)
 }
 
-/// One message there, one back, both uncompressed.
+/// Makes an uncompressed unary gRPC call.
 async fn call(sender: &mut Sender, method: &str, message: &[u8]) -> anyhow::Result<Bytes> {
     let mut framed = vec![0];
     framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
@@ -147,10 +147,10 @@ fn bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     message.extend_from_slice(bytes);
 }
 
-/// The last of each field: its number, or its bytes and how many.
+/// The last value of each protobuf field: a varint, or a length and bytes.
 type Fields<'a> = BTreeMap<u64, (u64, Option<&'a [u8]>)>;
 
-/// `None` if the message is of another form.
+/// Decodes a protobuf message, or returns `None` if its encoding is unsupported.
 fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
     let mut fields = BTreeMap::new();
     while !message.is_empty() {

@@ -1,5 +1,5 @@
-//! For how long nobody can write to etcd when its leader goes, as the store's example measures it of ours: one write begins every 10 ms
-//! at each of the others, and the longest time between two answers counts.
+//! etcd leader failover benchmark, with the same method as the store's: each follower gets a write every 10 ms, and the result is the
+//! longest gap between responses.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -10,21 +10,21 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::etcd::{Sender, connect, move_leader, put_one, status};
 
-/// How a leader goes: what the store's example calls it, and what the page does.
+/// Kinds of leader loss: the name in the store's benchmark, and the table label.
 pub(crate) const GAPS: [(&str, &str); 2] =
     [("silent", "it falls silent"), ("hands-over", "it hands over")];
 
 const EVERY: Duration = Duration::from_millis(10);
-/// Since when there are writes when the leader goes.
+/// How long writes run before the leader is stopped.
 const BEFORE: Duration = Duration::from_millis(300);
-/// What was sent so long after, and is answered, another leader has answered.
+/// A write sent this long after the stop can only be acknowledged by a new leader.
 const AFTER: Duration = Duration::from_millis(100);
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// When something was answered, and when it was sent.
+/// Response time and send time of each write.
 type ResponseTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-/// In milliseconds.
+/// Returns the write outage in milliseconds.
 pub(crate) fn gap(ports: &[u16], processes: &[Child], how: &str) -> anyhow::Result<f64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -35,7 +35,7 @@ pub(crate) fn gap(ports: &[u16], processes: &[Child], how: &str) -> anyhow::Resu
             members.push((id, leader, sender, process));
         }
         let at = members.iter().position(|(id, leader, ..)| id == leader);
-        let (_, _, mut leader, process) = members.swap_remove(at.context("nobody leads etcd")?);
+        let (_, _, mut leader, process) = members.swap_remove(at.context("etcd has no leader")?);
         let heir = members.first().context("etcd has one member")?.0;
         let others: Vec<Sender> = members.into_iter().map(|(_, _, sender, _)| sender).collect();
         let process = Pid::from_raw(process.id().try_into()?).context("a process's id")?;
@@ -66,7 +66,7 @@ async fn longest_gap(
         leave.await
     });
     while !lock().iter().any(|(_, sent)| *sent > begun + BEFORE + AFTER) {
-        ensure!(begun.elapsed() < LIMIT, "nobody leads etcd any more");
+        ensure!(begun.elapsed() < LIMIT, "etcd did not elect a new leader");
         for sender in others {
             let (mut sender, answers) = (sender.clone(), Arc::clone(&answers));
             tokio::spawn(async move {

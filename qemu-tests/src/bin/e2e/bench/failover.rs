@@ -1,7 +1,7 @@
-//! Three voters and a worker of 256 MiB: what the loss of a machine costs.
+//! Node failure benchmark with three voters and a worker of 256 MiB each.
 //!
-//! A machine is lost by cutting its power. Writers at the others tell how long no write was acknowledged; a Deployment with a
-//! pod on every machine tells when the lost one was replaced. Emulated machines run with longer timings (the rig's factor).
+//! After a power cut, writers on the other machines measure the write outage, and a Deployment with a pod per machine measures rescheduling
+//! time. Emulated machines use a higher `timings.factor`.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -20,7 +20,7 @@ use super::single_node::LIMIT;
 use super::statistics::{Table, spread};
 
 const ROUNDS: usize = 5;
-/// Of the simulator.
+/// The number of simulator seeds.
 const SEEDS: &str = "1000";
 pub(crate) const VOTERS: u16 = 3;
 const MACHINES: u16 = VOTERS + 1;
@@ -45,7 +45,7 @@ spec:
 ";
 const PODS: &str = "/api/v1/namespaces/default/pods?labelSelector=app%3Dspread";
 
-/// Seconds of one loss.
+/// Timings of one node failure, in seconds.
 struct FailoverTimes {
     gap: f64,
     bound: f64,
@@ -86,14 +86,14 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     Ok(table.finish() + &simulated(bench)?)
 }
 
-/// Three voters and a worker.
+/// Boots three voters and a worker.
 pub(crate) fn boot(bench: &mut Bench, name: &str) -> anyhow::Result<Rig> {
     let options = bench.options(name, MACHINES)?;
     let expect = Some(VOTERS.into());
     Rig::boot(&ClusterOptions { memory_mebibytes: MEMORY_MEBIBYTES, expect, ..options })
 }
 
-/// The same losses with the timings that real machines have, in the simulator's virtual time: its own words.
+/// Returns the simulator's report for the same failures at default timings, in virtual time.
 fn simulated(bench: &Bench) -> anyhow::Result<String> {
     let mut text = "\nWith the default timings, in virtual time, three to seven voters (`podium-sim loss`):\n\n".to_owned();
     for guarantee in ["machine", "leader", "succession", "hand-over"] {
@@ -104,7 +104,7 @@ fn simulated(bench: &Bench) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Cuts a machine's power, waits until its pod runs elsewhere, and makes the cluster whole again.
+/// Cuts a machine's power, waits until its pod runs elsewhere, and restores the cluster.
 fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<FailoverTimes> {
     let before: BTreeSet<String> = pods(rig)?.iter().filter_map(uid).collect();
     let living: Vec<u16> = (0..MACHINES).filter(|index| *index != victim).collect();
@@ -127,7 +127,7 @@ fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<FailoverTimes> {
         let nodes = rig.list("/api/v1/nodes")?;
         Ok(nodes.iter().all(|node| node.pointer("/spec/taints").is_none()).then_some(()))
     })?;
-    // All anew, so that every machine has one again: a pod that still ends counts where it is.
+    // Recreate all pods so that each machine has one again. Terminating pods would skew the spreading.
     rig.kubectl.run(&["scale", "--replicas=0", "deployment/spread"])?;
     rig.until("no pod", |rig| Ok(pods(rig)?.is_empty().then_some(())))?;
     rig.kubectl.run(&["scale", &format!("--replicas={MACHINES}"), "deployment/spread"])?;
@@ -141,10 +141,10 @@ fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<FailoverTimes> {
     Ok(FailoverTimes { gap, bound, running })
 }
 
-/// Seconds from `started` until a pod is so.
+/// Returns the seconds from `started` until a pod matches the predicate.
 fn until(rig: &mut Rig, started: Instant, is: impl Fn(&Value) -> bool) -> anyhow::Result<f64> {
     loop {
-        // Nobody may be able to answer for a while.
+        // The API may be unavailable for a while.
         if pods(rig).is_ok_and(|pods| pods.iter().any(&is)) {
             return Ok(started.elapsed().as_secs_f64());
         }

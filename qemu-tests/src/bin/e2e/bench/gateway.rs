@@ -1,4 +1,4 @@
-//! The gateway beside nginx: the same hosts and headers, on one processor, asked by wrk from another, where the backend is too.
+//! Gateway benchmark against nginx: the same hosts and headers, pinned to one CPU, with wrk and the backend on another.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
@@ -16,9 +16,9 @@ const ROUNDS: usize = 5;
 const ROUND: &str = "2s";
 const CONNECTIONS: &str = "64";
 const BACKEND: u16 = 25_480;
-/// Podium's and nginx's; with TLS, the next.
+/// HTTP ports of Podium and nginx. TLS uses the next port.
 const PORTS: [u16; 2] = [25_482, 25_484];
-/// The scheme, and the file that is asked for with its size.
+/// Scheme, requested file and file size.
 const LOADS: [(&str, &str, usize); 3] =
     [("http", "small", 1 << 10), ("https", "small", 1 << 10), ("http", "large", 100 << 10)];
 
@@ -50,7 +50,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     Ok(table.finish())
 }
 
-/// One process of nginx on a processor, with this in its `http`.
+/// Starts one nginx process, pinned to a CPU, with this `http` block.
 fn nginx(folder: &Path, processor: &str, http: &str) -> anyhow::Result<Child> {
     let (at, file) = (folder.display(), folder.join(format!("{processor}.conf")));
     let config = format!(
@@ -63,7 +63,7 @@ fn nginx(folder: &Path, processor: &str, http: &str) -> anyhow::Result<Child> {
     Ok(Child::spawn(command)?)
 }
 
-/// The backend, Podium, and nginx.
+/// Starts the backend, Podium's gateway and nginx.
 fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     std::fs::write(folder.join("chain"), made.cert.pem())?;
@@ -103,7 +103,7 @@ fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
     Ok(servers)
 }
 
-/// Thousands of requests a second, and for each second that the proxy has taken: the other processor may be the slower. And the p99 in ms.
+/// Returns thousands of requests per second, the same per proxy CPU-second (the client CPU may be the bottleneck), and p99 latency in ms.
 fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 3]> {
     let mut command = Command::new("taskset");
     command.args([
@@ -135,5 +135,5 @@ fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 3]> {
         let rate: f64 = behind("Requests/sec:")?.parse().ok()?;
         Some([rate / 1000.0, requests / seconds / 1000.0, number.parse::<f64>().ok()? * scale])
     };
-    read().with_context(|| format!("wrk says {said}"))
+    read().with_context(|| format!("cannot parse the output of wrk: {said}"))
 }

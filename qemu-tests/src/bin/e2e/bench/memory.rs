@@ -1,4 +1,4 @@
-//! What a machine's programs hold in memory, seen by a pod on it.
+//! Memory usage of a machine's system processes, measured from a pod on that machine.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use super::statistics::median;
 
 const SAMPLES: usize = 5;
 
-/// For all of [`PROCESSES`] together.
+/// Target for the sum of [`PROCESSES`].
 pub(crate) const VOTER_GOAL_MIB: f64 = 40.0;
-/// What `node` has written to: heap, stacks, relocations. The rest of it is its program, which lies in the initramfs.
+/// Memory that `node` has dirtied: heap, stacks and relocations. The rest is its binary in the initramfs.
 pub(crate) const OWN: &str = "own";
-/// Podium's own, on every machine.
+/// Podium's system processes on every machine.
 pub(crate) const PROCESSES: [&str; 3] = ["`init`", "`init net` and `init record`", "`node`"];
-/// One for each pod.
+/// Row label for the per-pod shim.
 pub(crate) const SHIM: &str = "`shim`, of one pod";
-/// The programs themselves lie there.
+/// Row label for tmpfs usage, which includes the binaries.
 pub(crate) const FILES: &str = "of it the root file system and other tmpfs";
 
-/// Sees every process of the machine, and the machine's memory.
+/// Pod with access to the machine's processes and memory statistics.
 const PROBE: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -44,27 +44,27 @@ done
 awk '/^(MemTotal|MemAvailable|Shmem):/ {sub(":", "", $1); print $1, 0, $2}' /proc/meminfo
 "#;
 
-/// Medians, in MiB.
+/// Median memory usage by row label, in MiB.
 pub(crate) struct Memory(BTreeMap<&'static str, f64>);
 
 impl Memory {
-    /// Of one of the names above.
+    /// Returns the usage for a row label.
     pub(crate) fn of(&self, name: &str) -> f64 {
         self.0.get(name).copied().unwrap_or_default()
     }
 
-    /// Podium's processes.
+    /// Returns the total of Podium's system processes.
     pub(crate) fn together(&self) -> f64 {
         PROCESSES.iter().map(|name| self.of(name)).sum()
     }
 
-    /// By everything on the machine.
+    /// Returns the machine's total memory usage.
     pub(crate) fn taken(&self) -> f64 {
         self.of("total") - self.of("available")
     }
 }
 
-/// Looks at an idle node with one pod, which does the looking.
+/// Measures an idle node whose only pod is the probe.
 pub(crate) fn measure(kubectl: &Tool, node: &str) -> anyhow::Result<Memory> {
     kubectl.feed(&["apply", "-f", "-"], &PROBE.replace("NODE", node))?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/probe", "--timeout=120s"])?;
@@ -90,7 +90,7 @@ fn sample(text: &str) -> BTreeMap<&'static str, f64> {
             ("init", "1") => "`init`",
             ("init", _) => "`init net` and `init record`",
             ("node", _) => "`node`",
-            // libcontainer runs from a sealed copy of the program, which the kernel names so.
+            // libcontainer runs from a sealed copy of the binary, which the kernel names `exe`.
             ("shim" | "exe", _) => SHIM,
             (OWN, _) => OWN,
             ("MemTotal", _) => "total",

@@ -1,4 +1,4 @@
-//! What a leader, another voter and a worker hold in memory when nothing happens.
+//! Idle memory benchmark for a leader, a follower and a worker.
 
 use anyhow::Context as _;
 use podium_local_cluster::links::machine_name;
@@ -24,7 +24,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
             "MemTotal − MemAvailable",
         ],
     );
-    // A Machine tells what it is in the cluster only a moment after its Node is Ready.
+    // A Machine's status reports its role shortly after its Node is Ready.
     let voters = rig.until("three voters", |rig| {
         let voters = rig.voters()?;
         Ok((voters.len() == usize::from(VOTERS)).then_some(voters))

@@ -1,4 +1,4 @@
-//! A machine that is up: what it takes when idle, and how fast it starts pods.
+//! Single-node benchmarks: idle resource usage and pod start latency.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -15,14 +15,14 @@ use super::memory::{self, Memory};
 use super::statistics::{Table, judged, processor_seconds, quantile, spread};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
-/// Registration, the first leases and the kernel's own late work are over by then.
+/// Time for node registration, the first leases and deferred kernel work to finish.
 pub(crate) const SETTLE: Duration = Duration::from_secs(15);
 const IDLE_WINDOWS: usize = 6;
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const PODS: usize = 50;
-/// For p50 and p99: half of what a pod without a sidecar took at first.
+/// Pod start latency targets for p50 and p99.
 const START_GOALS_MS: [f64; 2] = [445.0, 655.0];
-/// The kubectl that starts the pods.
+/// Minor version of the kubectl that starts the pods.
 const KUBECTL: u32 = 37;
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
@@ -48,7 +48,7 @@ fn idle_bare(bench: &Bench) -> anyhow::Result<Vec<f64>> {
     idle_windows(bare.process.id())
 }
 
-/// Percent of one processor of the host, by window.
+/// Returns the CPU usage per window, in percent of one host CPU.
 fn idle_windows(process: u32) -> anyhow::Result<Vec<f64>> {
     let mut windows = Vec::new();
     for _ in 0..IDLE_WINDOWS {
@@ -87,8 +87,7 @@ fn memory_table(used: &Memory) -> String {
     table.finish()
 }
 
-/// What a pod has come through when its watch shows one more of the columns. Reports that follow each other closely are sent as one,
-/// and then count for the earlier phase.
+/// Pod startup phases, as seen in watch output. Status updates in quick succession are coalesced and count toward the earlier phase.
 const PHASES: [&str; 5] = [
     "kubectl starts and sends it",
     "it is bound to the node",
@@ -99,7 +98,7 @@ const PHASES: [&str; 5] = [
 const COLUMNS: &str = "custom-columns=A:.metadata.name,B:.spec.nodeName,C:.status.podIP,\
     D:.status.initContainerStatuses[0].state.running.startedAt,E:.status.containerStatuses[0].state.running.startedAt";
 
-/// A pod at a time, from `kubectl apply` to the watch that says that it runs, and gone again before the next.
+/// Measures pods one at a time, from `kubectl apply` to the Running watch event. Each is deleted before the next.
 fn pods(kubectl: &Tool) -> anyhow::Result<String> {
     let (watch, events) = watch(kubectl)?;
     let mut starts = Vec::new();
@@ -143,7 +142,7 @@ fn manifest(name: &str) -> String {
     )
 }
 
-/// An event of a pod as kubectl prints it, and when it came.
+/// Arrival time and text of a pod watch event from kubectl.
 type Event = (Instant, String);
 
 fn watch(kubectl: &Tool) -> anyhow::Result<(Child, mpsc::Receiver<Event>)> {
@@ -162,7 +161,7 @@ fn watch(kubectl: &Tool) -> anyhow::Result<(Child, mpsc::Receiver<Event>)> {
     Ok((child, receive))
 }
 
-/// When a pod's start began, and when each phase was over.
+/// Returns a pod's start time and the end time of each phase.
 fn follow_start(
     events: &mpsc::Receiver<Event>,
     name: &str,

@@ -1,4 +1,4 @@
-//! The UKI and the programs in it.
+//! Sizes of the unified kernel image (UKI) and of its binaries.
 
 use super::Bench;
 use super::statistics::{Table, judged};

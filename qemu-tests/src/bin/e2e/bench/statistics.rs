@@ -1,11 +1,11 @@
-//! Medians, tables, and the machine that they were measured on.
+//! Statistics, Markdown tables and the host description for benchmark reports.
 
 use std::fmt::Write as _;
 use std::process::Command;
 
 use super::Bench;
 
-/// The value below which `share` of the values are (nearest rank); 0 of none.
+/// Returns the nearest-rank quantile `share`, or 0 for no values.
 pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -17,13 +17,13 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     quantile(values, 0.5)
 }
 
-/// `least / **median** / most`, with this many digits.
+/// Formats `min / **median** / max` with this many decimal places.
 pub(crate) fn spread(values: &[f64], digits: usize) -> String {
     let (least, most) = (quantile(values, 0.0), quantile(values, 1.0));
     format!("{least:.digits$} / **{:.digits$}** / {most:.digits$}", median(values))
 }
 
-/// A goal, and by how much it is missed.
+/// Formats a target and the amount by which `value` misses it.
 pub(crate) fn judged(value: f64, goal: f64, unit: &str) -> String {
     if value <= goal {
         format!("goal {goal:.1} {unit}: met")
@@ -54,7 +54,7 @@ impl Table {
     }
 }
 
-/// What everything depends on.
+/// Describes the benchmark host.
 pub(crate) fn host(bench: &Bench) -> anyhow::Result<String> {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
@@ -81,7 +81,7 @@ pub(crate) fn load_average() -> String {
     text.split_whitespace().next().unwrap_or("unknown").to_owned()
 }
 
-/// User and system time of a process so far, in seconds (proc(5); the kernel counts in hundredths, whatever its HZ).
+/// Returns a process's user and system CPU time in seconds (proc(5); ticks are 10 ms regardless of HZ).
 pub(crate) fn processor_seconds(process: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
     let after = stat.rsplit_once(')').map_or("", |(_, after)| after);

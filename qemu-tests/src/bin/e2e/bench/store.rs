@@ -1,10 +1,9 @@
-//! Commits a second: the store's own example, and etcd as Debian has it, in turns on one disk.
+//! Store commit throughput benchmark against Debian's etcd, run alternately on the same disk.
 //!
-//! What is alike: 1 and 3 members on this machine, 1 and 64 clients that wait for each answer, values of 1 KiB, each commit on the
-//! disk before it is acknowledged. What is not: the store's members and clients are one process and call each other; etcd's are
-//! processes that speak gRPC over the loopback. The last column says what etcd's clients took of the processors.
+//! Both use 1 and 3 local members, 1 and 64 closed-loop clients and 1 KiB values, and sync each commit before acknowledging it. The store's
+//! members and clients share one process, while etcd's use gRPC over loopback. The last column shows the CPU usage of etcd's clients.
 //!
-//! And for how long nobody can write when the leader of three goes: [`etcd_failover`].
+//! [`etcd_failover`] measures the write outage after leader loss.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,7 +26,7 @@ const MEMBERS: [usize; 2] = [1, 3];
 /// Two ports for each member.
 const FIRST_PORT: u16 = 22379;
 
-/// By members and clients: commits a second, and the 99th percentile of one commit in milliseconds.
+/// Commits per second and p99 latency in milliseconds, for one number of members and clients.
 #[derive(Default)]
 struct Rates {
     commits: Vec<f64>,
@@ -38,7 +37,7 @@ struct Rates {
 #[derive(Default)]
 struct Results {
     rates: BTreeMap<(usize, usize), Rates>,
-    /// By the names in [`GAPS`], in milliseconds.
+    /// Write outages in milliseconds, keyed by the names in [`GAPS`].
     gaps: BTreeMap<String, Vec<f64>>,
 }
 

@@ -1,4 +1,4 @@
-//! From a pod on one machine to a pod on another, by each way of the pod network, next to the same machines without one.
+//! Cross-node pod network throughput for each overlay mode, compared with the host network.
 
 use anyhow::Context as _;
 use podium_init::config::document::Document;
@@ -15,7 +15,7 @@ use super::statistics::{Table, median, spread};
 const ROUNDS: usize = 5;
 const SECONDS: &str = "3";
 
-/// A server on the first machine and a client on the second, in the pod network and in the machines' own.
+/// A server on the first machine and a client on the second, in both the pod network and the host network.
 const PODS: [(&str, u16, bool); 4] = [
     ("server", 0, false),
     ("client", 1, false),
@@ -23,7 +23,7 @@ const PODS: [(&str, u16, bool); 4] = [
     ("host-client", 1, true),
 ];
 
-/// A way of the pod network, and what sets it.
+/// An overlay mode and the config change that selects it.
 type Overlay = (&'static str, fn(&mut Document));
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
@@ -64,7 +64,7 @@ fn prepare(rig: &mut Rig) -> anyhow::Result<()> {
     let image = content::iperf(&rig.cluster.layout().cache())?;
     rig.cluster.registry().context("the rig has a registry")?.push(&image)?;
     for (name, machine, host) in PODS {
-        // On the machines' network the other server has its port already, if it is on this machine.
+        // The host-network server uses a separate port to avoid a conflict with the other server.
         let port = if host { 5202 } else { 5201 };
         rig.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  nodeName: {}\n  hostNetwork: {host}\n  \
@@ -79,7 +79,7 @@ fn prepare(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Mbit/s that the server got.
+/// Returns the throughput at the server, in Mbit/s.
 fn transfer(rig: &Rig, client: &str, server: &str) -> anyhow::Result<f64> {
     let address = rig.kubectl.run(&["get", "pod", server, "-o", "jsonpath={.status.podIP}"])?;
     let port = if server.starts_with("host") { "5202" } else { "5201" };

@@ -1,7 +1,6 @@
-//! Three machines go to another version: how long it takes, where each spends its time, and what the flight recorder writes while nothing
-//! happens.
+//! Rolling upgrade benchmark for three machines, with a per-machine breakdown, and the flight recorder's idle write volume.
 //!
-//! What is asked for is asked of the API once in a while, so that each figure is a fraction of a second too long.
+//! The API is polled, so each time is too long by a fraction of a second.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,13 +17,13 @@ use super::statistics::Table;
 
 const COUNT: u16 = 3;
 const LOOK: Duration = Duration::from_millis(200);
-/// Of a real machine.
+/// Timeout on real hardware.
 const LIMIT: Duration = Duration::from_secs(600);
-/// How long the recorder is watched.
+/// Duration of the idle flight recorder measurement.
 const IDLE: Duration = Duration::from_secs(600);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Sees what the recorder has on a machine.
+/// Pod that reads the flight recorder's files.
 const WATCHER: &str = "
 apiVersion: v1
 kind: Pod
@@ -39,13 +38,13 @@ spec:
   volumes: [{name: recorder, hostPath: {path: /var/lib/podium/recorder, type: Directory}}]
 ";
 
-/// When a machine came how far, in seconds since the order.
+/// Upgrade milestones of a machine, in seconds since the request.
 #[derive(Clone, Copy, Debug, Default)]
 struct UpgradeTimeline {
     cordoned: Option<f64>,
     down: Option<f64>,
     up: Option<f64>,
-    /// How long its boot took, by its own count.
+    /// Boot duration, as reported by the machine.
     boot: f64,
     blessed: Option<f64>,
 }
@@ -79,7 +78,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     Ok(table.finish() + &recorder)
 }
 
-/// Asks for the version, and watches the machines until all have blessed it.
+/// Requests the upgrade and polls until all machines have marked their boot as good.
 fn follow(rig: &mut Rig, next: &NextVersion) -> anyhow::Result<BTreeMap<String, UpgradeTimeline>> {
     let (started, limit) = (Instant::now(), rig.cluster.patient(LIMIT));
     next.ask(rig)?;
@@ -87,7 +86,7 @@ fn follow(rig: &mut Rig, next: &NextVersion) -> anyhow::Result<BTreeMap<String, 
     while ways.len() < usize::from(COUNT) || ways.values().any(|way| way.blessed.is_none()) {
         ensure!(started.elapsed() < limit, "the machines do not get there: {ways:?}");
         let at = started.elapsed().as_secs_f64();
-        // Whom we ask may be on its way down.
+        // The API server may be shutting down.
         let nodes = rig.list("/api/v1/nodes").unwrap_or_default();
         for machine in rig.list(MACHINES).unwrap_or_default() {
             let name = machine["metadata"]["name"].as_str().unwrap_or_default();
@@ -125,7 +124,7 @@ fn note(
     }
 }
 
-/// How many bytes the recorder of a machine has written while nothing happened.
+/// Returns the bytes that an idle machine's flight recorder writes.
 fn recorded(rig: &mut Rig) -> anyhow::Result<u64> {
     rig.apply(WATCHER)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/watcher", POD_LIMIT])?;
@@ -135,7 +134,7 @@ fn recorded(rig: &mut Rig) -> anyhow::Result<u64> {
         Ok(said.trim().parse()?)
     };
     let before = bytes(rig)?;
-    // What is measured is that nothing happens.
+    // The idle period is the measurement.
     std::thread::sleep(IDLE);
     Ok(bytes(rig)?.saturating_sub(before))
 }

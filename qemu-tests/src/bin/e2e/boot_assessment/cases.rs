@@ -1,4 +1,4 @@
-//! What is wrong with versions that must not stay, and what the machine has to say about it.
+//! Boot assessment cases: broken OS versions and their expected failure reasons.
 
 use anyhow::Context as _;
 use podium_image::cpio::{Node, Tree};
@@ -8,16 +8,16 @@ use podium_image::derive::faulty::{
 use podium_image::derive::{Change, Corruption};
 use podium_qemu_tests::versions::BaseImage;
 
-/// A version that does not serve.
+/// A broken OS version.
 pub(crate) struct Case {
-    /// What is wrong with it.
+    /// Description of the defect.
     what: &'static str,
-    /// In which phase of the boot, if that is told.
+    /// The boot phase that fails, if known.
     phase: Option<String>,
     make: fn(&BaseImage, &Case) -> anyhow::Result<Change>,
-    /// How often it is tried. Three times is the rule; what takes minutes is tried once.
+    /// Boot attempts: normally three, or one for slow cases.
     pub(crate) tries: u16,
-    /// Words of the reason that the machine keeps.
+    /// Expected substring of the recorded failure reason.
     pub(crate) why: &'static str,
     pub(crate) around: ExtraFault,
 }
@@ -30,21 +30,21 @@ impl Case {
         }
     }
 
-    /// The version's file.
+    /// Builds the version's OS image.
     pub(crate) fn image(&self, original: &BaseImage) -> anyhow::Result<Vec<u8>> {
         original.derive((self.make)(original, self)?)
     }
 }
 
-/// What is wrong besides.
+/// An additional fault in the environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExtraFault {
     Nothing,
     /// Only half of the file is on the disk.
     FileIsCutOff,
-    /// Nothing is free on STATE but what is reserved.
+    /// STATE is full except for reserved blocks.
     StateIsFull,
-    /// The machine does not reach the voter, which leads.
+    /// The machine cannot reach the leader.
     CableIsCut,
 }
 
@@ -61,7 +61,7 @@ const NODE_ITSELF: &str = "/node-itself";
 /// The last phase in which no watchdog is armed.
 const UNGUARDED_UNTIL: &str = "watchdog";
 
-/// Those of [`CASES`], and one for each phase of the boot that the image has.
+/// Returns [`CASES`] plus one case for each boot phase of the image.
 pub(crate) fn all(original: &BaseImage) -> anyhow::Result<Vec<Case>> {
     let phases = phases_of(file(&mut original.root()?, "init")?)?;
     let last = phases.iter().position(|it| it == UNGUARDED_UNTIL).context(UNGUARDED_UNTIL)?;
@@ -107,21 +107,21 @@ const CASES: [Case; 15] = [
         why: "panic: Attempted to kill init!",
         ..USUAL
     },
-    // PID 1 waits for it.
+    // This fault blocks PID 1.
     Case {
         what: "the disk's driver hangs",
         make: |original, _| changed(original, |root| hang(root, "virtio_blk")),
         why: "the watchdog reset it",
         ..USUAL
     },
-    // A child of PID 1 waits for it, and PID 1 for the child.
+    // This fault blocks a child that PID 1 waits for.
     Case {
         what: "a driver that pods need hangs",
         make: |original, _| changed(original, |root| hang(root, "overlay")),
         why: "the watchdog reset it",
         ..USUAL
     },
-    // PID 1 goes on meanwhile.
+    // This fault does not block PID 1.
     Case {
         what: "a driver that other machines make necessary hangs",
         make: |original, _| changed(original, |root| hang(root, "vxlan")),
@@ -141,7 +141,7 @@ const CASES: [Case; 15] = [
         why: "not blessed: the node has ended",
         ..USUAL
     },
-    // No version rewrites the store when it starts. This is what a migration that panics would leave: written, and not made to last.
+    // No version migrates the store at startup. This simulates a migration that panics after writing and before syncing.
     Case {
         what: "`node` dies whenever it writes to the store",
         make: |original, _| changed(original, |root| before_node(root, dies_writing(NODE_ITSELF))),
@@ -154,7 +154,7 @@ const CASES: [Case; 15] = [
         why: "not blessed: the node is silent",
         ..USUAL
     },
-    // Without cookies, and with a negative number of connections that may be waiting for their first answer, the kernel takes none.
+    // Without SYN cookies and with a negative SYN backlog, the kernel accepts no connections.
     Case {
         what: "the API is silent",
         make: |_, _| {
@@ -188,12 +188,12 @@ const CASES: [Case; 15] = [
     },
 ];
 
-/// More words for the kernel.
+/// Returns a change that adds kernel parameters.
 fn line(words: &str) -> Change {
     Change { command_line: words.to_owned(), ..Change::default() }
 }
 
-/// Another root file system.
+/// Returns a change that modifies the root file system.
 fn changed(
     original: &BaseImage,
     change: impl FnOnce(&mut Tree) -> anyhow::Result<()>,
@@ -208,7 +208,7 @@ fn put(root: &mut Tree, path: &str, program: Vec<u8>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has a program started in the place of `node`, which it finds as [`NODE_ITSELF`].
+/// Replaces `node` with a wrapper, and moves the real binary to [`NODE_ITSELF`].
 fn before_node(root: &mut Tree, program: Vec<u8>) -> anyhow::Result<()> {
     let node = std::mem::replace(file(root, "node")?, program);
     put(root, NODE_ITSELF.trim_start_matches('/'), node)

@@ -1,4 +1,4 @@
-//! What runs the cases of a campaign. All but the fuzzer are made of what the gate builds, so that a campaign's hour is not the compiler's.
+//! Commands that run a campaign's cases. All except the fuzzer reuse the `make test` build, to avoid compile time.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -6,9 +6,9 @@ use std::process::Command;
 use anyhow::Context as _;
 use serde_json::Value;
 
-/// A program, and how it is told which cases to try.
+/// A test command and the way it receives its case range.
 pub(crate) enum Program {
-    /// With these first words.
+    /// The simulator, with these leading arguments.
     Simulator(&'static [&'static str]),
     /// A test executable, a filter on its test names, and the variable that extends the run.
     Test(&'static str, &'static str, Variable),
@@ -20,22 +20,22 @@ pub(crate) enum Program {
     Make(&'static str),
 }
 
-/// The variable of the environment that a test reads, by what it holds.
+/// The environment variable that passes the first case or the case count to a test.
 pub(crate) enum Variable {
     First(&'static str),
     Cases(&'static str),
 }
 
-/// What `make campaign` has built.
+/// Build artifacts of `make campaign`.
 #[derive(clap::Args)]
 pub(crate) struct BuildArtifacts {
-    /// The image's folder.
+    /// The OS image directory.
     #[arg(long)]
     image: PathBuf,
-    /// `podium-sim`.
+    /// The `podium-sim` binary.
     #[arg(long)]
     simulator: PathBuf,
-    /// What cargo has said while it built the tests (`--message-format json`).
+    /// Cargo's `--message-format json` output from building the tests.
     #[arg(long)]
     artifacts: PathBuf,
 }
@@ -49,7 +49,7 @@ impl Program {
         }
     }
 
-    /// What puts so many cases to the proof, from the first on.
+    /// Builds the command that runs `cases` cases, starting at `first`.
     pub(crate) fn command(
         &self,
         built: &BuildArtifacts,

@@ -8,26 +8,26 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-/// The gate and `make long` try some of those in front of it (`SEEDS` in the Makefile).
+/// The first campaign case. CI and `make long` use lower numbers (`SEEDS` in the Makefile).
 const FIRST: u64 = 1_001;
-/// What a finding keeps of the program's output: the lines that say how to repeat it, or its last words.
+/// Output lines kept per failure: the reproduction hints, or else the last lines.
 const LINES_KEPT: usize = 6;
 
 /// All campaigns, by name.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Progress(BTreeMap<String, SuiteProgress>);
 
-/// One of them.
+/// The progress of one campaign.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SuiteProgress {
-    /// The first case that nobody has tried.
+    /// The first untested case.
     pub(crate) next: u64,
     seconds: u64,
-    /// What was found and is not mended yet; who mends it deletes it here.
+    /// Open failures. Delete an entry from the file when it is fixed.
     findings: Vec<Finding>,
 }
 
-/// What a round came upon.
+/// A failure in one round.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
     /// The first case of the round.
@@ -45,7 +45,7 @@ impl Progress {
         serde_json::from_str(&text).with_context(name)
     }
 
-    /// In one step: who is interrupted here finds the old file.
+    /// Writes the file atomically.
     pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
         let fresh = path.with_extension("new");
         std::fs::write(&fresh, serde_json::to_string_pretty(self)? + "\n")
@@ -58,7 +58,7 @@ impl Progress {
         self.0.entry(name.to_owned()).or_insert_with(new)
     }
 
-    /// What was found, in the words of the programs that found it.
+    /// Formats the output of all failures as Markdown.
     pub(crate) fn findings(&self) -> String {
         let mut text = String::new();
         for (name, campaign) in &self.0 {

@@ -1,6 +1,6 @@
-//! The faults: how each is put in and taken out, and what has to be said of it.
+//! Diagnostics cases: how each fault is injected and repaired, and its expected diagnosis.
 //!
-//! Where the next step is one that the cluster's user can take, the fault is healed by that.
+//! Where a user can follow the suggested remedy, the case repairs the fault that way.
 
 use anyhow::ensure;
 use podium_local_cluster::fault::Fault;
@@ -15,19 +15,19 @@ pub(crate) type FaultAction = fn(&mut Fixture) -> anyhow::Result<()>;
 /// One fault. In texts, `VICTIM` and `OTHER` stand for machines.
 pub(crate) struct Case {
     pub(crate) name: &'static str,
-    /// What `podium why` is asked about.
+    /// The argument of `podium why`.
     pub(crate) about: &'static str,
     pub(crate) reason: &'static str,
-    /// What the cause has to name, and what the next step.
+    /// Expected substrings of the cause and of the remedy.
     pub(crate) cause: &'static [&'static str],
     pub(crate) next: &'static [&'static str],
-    /// Whether finding it is waiting, for times that `timings.factor` makes longer.
+    /// Whether detection depends on timeouts that `timings.factor` scales.
     pub(crate) waits: bool,
-    /// When this returns the fault is there, and the seconds count.
+    /// Injects the fault. Detection time starts when this returns.
     pub(crate) inject: FaultAction,
-    /// Between two looks.
+    /// Runs between polls.
     pub(crate) meanwhile: FaultAction,
-    /// Also after a failure of `inject`.
+    /// Repairs the fault. Also runs if `inject` failed.
     pub(crate) heal: FaultAction,
 }
 
@@ -204,7 +204,7 @@ pub(crate) const CASES: [Case; 15] = [
         reason: "NameserversSilent",
         cause: &["VICTIM", "10.77.0.1"],
         next: &["nameservers", "VICTIM"],
-        // The name server is as patient on any machine.
+        // DNS timeouts do not depend on `timings.factor`.
         waits: false,
         inject: |stage| {
             stage.run(ASK_FOR_NAMES, |_| {})?;
@@ -232,7 +232,7 @@ metadata: {name: pods-have-owners}
 spec: {policyName: pods-have-owners, validationActions: [Deny]}
 ";
 
-/// Its Service has no pods.
+/// A webhook whose Service has no endpoints.
 const WEBHOOK: &str = "
 apiVersion: v1
 kind: Service
@@ -250,7 +250,7 @@ webhooks:
   admissionReviewVersions: [v1]
 ";
 
-/// Each time another, so that none is remembered.
+/// Queries a new name each time, to bypass the DNS cache.
 const ASK_FOR_NAMES: &str =
     "n=0; while :; do n=$((n + 1)); nslookup -type=a host$n.example.org. >/dev/null; sleep 1; done";
 
@@ -262,7 +262,7 @@ fn take_the_port(pod: &mut Value) {
     pod["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 8080}]);
 }
 
-/// All but 200 MiB of 8 GiB, by a pod that is not evicted for it: the node would then keep pods away for five minutes.
+/// Fills all but 200 MiB of 8 GiB from a pod that is exempt from eviction. An eviction would keep pods off the node for five minutes.
 fn fill_the_disk(stage: &mut Fixture) -> anyhow::Result<()> {
     stage.run("exec sleep 1000000", |pod| {
         pod["priorityClassName"] = json!("system-node-critical");
@@ -282,7 +282,7 @@ fn between_followers(stage: &Fixture) -> Path {
     }
 }
 
-/// The clock is wrong from when the machine has asked its time server.
+/// Skews the clock, which takes effect at the machine's next NTP poll.
 fn set_the_clock_ahead(stage: &mut Fixture) -> anyhow::Result<()> {
     let victim = stage.victim;
     let is_the_step = |line: &str| {
@@ -296,7 +296,7 @@ fn set_the_clock_ahead(stage: &mut Fixture) -> anyhow::Result<()> {
     })
 }
 
-/// A disk that nobody uses is not slow for anybody.
+/// Generates I/O, because an idle disk is never detected as slow.
 fn write_something(stage: &mut Fixture) -> anyhow::Result<()> {
     for _ in 0..2 {
         let now = jiff::Timestamp::now().to_string();

@@ -1,4 +1,4 @@
-//! The cluster that faults are put into: three machines, and beside the rig's registry one that wants a password.
+//! Test environment of the diagnostics suite: three machines, the local registry and a password-protected registry.
 
 use std::time::Duration;
 
@@ -15,25 +15,24 @@ use podium_switch::OutsidePort;
 use serde_json::{Value, json};
 
 pub(crate) const ALL: [u16; 3] = [0, 1, 2];
-/// Of the registry that wants a password, at the gateway.
+/// Gateway port of the password-protected registry.
 const PRIVATE_PORT: u16 = 5001;
 /// `ada` with the password `sesame`.
 const USERS: &str = "ada:$2b$04$abcdefghijklmnopqrstuuinwY/tkBVrn3xrxQI/TgnMHhkvl85RW\n";
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// See the module.
 pub(crate) struct Fixture {
     pub(crate) rig: Rig,
-    /// Whom it happens to: neither the leader nor n1, which is asked.
+    /// The machine that gets the fault: neither the leader nor n1, which serves the test's requests.
     pub(crate) victim: u16,
-    /// The other one that does not lead.
+    /// The other follower.
     pub(crate) other: u16,
     session: Option<Session>,
     _private: Registry,
 }
 
 impl Fixture {
-    /// `real_timings`: the machines are no more patient than real ones, however slow they are.
+    /// Boots the cluster. With `real_timings`, it uses the default timings even under emulation.
     pub(crate) fn boot(real_timings: bool) -> anyhow::Result<Self> {
         let options = blank("troubles")?;
         let layout = &options.layout;
@@ -62,7 +61,7 @@ impl Fixture {
         Ok(Self { rig, victim: 2, other: 1, session: None, _private: private })
     }
 
-    /// Chooses whom the next fault happens to, so that it is not hidden by an election.
+    /// Selects a follower for the next fault, so that an election does not mask it.
     pub(crate) fn cast(&mut self) -> anyhow::Result<()> {
         let leader = self.rig.leader()?;
         self.victim = if leader == 2 { 1 } else { 2 };
@@ -70,7 +69,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// With the machines' names for `VICTIM` and `OTHER`.
+    /// Substitutes machine names for `VICTIM` and `OTHER`.
     pub(crate) fn fill(&self, text: &str) -> String {
         text.replace("VICTIM", &machine_name(self.victim))
             .replace("OTHER", &machine_name(self.other))
@@ -80,7 +79,7 @@ impl Fixture {
         self.rig.cluster.inject(fault)
     }
 
-    /// Runs kubectl with these words.
+    /// Runs kubectl with these space-separated arguments.
     pub(crate) fn kubectl(&self, line: &str) -> anyhow::Result<()> {
         self.rig.kubectl.run(&self.fill(line).split(' ').collect::<Vec<_>>()).map(drop)
     }
@@ -89,7 +88,7 @@ impl Fixture {
         self.rig.kubectl.feed(&["create", "--validate=false", "-f", "-"], manifest).map(drop)
     }
 
-    /// Asks n1, over a connection that is kept: a handshake costs an emulated machine more than the answer.
+    /// Sends a request to n1 over a keep-alive connection, because TLS handshakes are slow under emulation.
     pub(crate) fn ask(&mut self, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -100,7 +99,7 @@ impl Fixture {
         answer.json()
     }
 
-    /// The Deployment `web`, whose pods are on the victim if they can.
+    /// Creates the Deployment `web`, whose pods prefer the faulty machine.
     pub(crate) fn deploy(&self, replicas: u32, change: fn(&mut Value)) -> anyhow::Result<()> {
         let mut spec = self.pod_spec("exec sleep 1000000");
         change(&mut spec);
@@ -115,7 +114,7 @@ impl Fixture {
         self.create(&deployment.to_string())
     }
 
-    /// The pod `helper` on the victim; returns when it runs.
+    /// Starts the pod `helper` on the faulty machine and waits until it runs.
     pub(crate) fn run(&self, script: &str, change: fn(&mut Value)) -> anyhow::Result<()> {
         let mut spec = self.pod_spec(script);
         change(&mut spec);
@@ -124,7 +123,7 @@ impl Fixture {
         self.kubectl(&format!("wait --for=condition=Ready pod/helper {POD_LIMIT}"))
     }
 
-    /// Runs a script in that pod.
+    /// Runs a script in the pod `helper`.
     pub(crate) fn exec(&self, script: &str) -> anyhow::Result<()> {
         self.rig.kubectl.run(&["exec", "helper", "--", "sh", "-c", script]).map(drop)
     }
@@ -151,7 +150,7 @@ impl Fixture {
         self.rig.podium(&["machine", "apply", &name, "--file", &file])
     }
 
-    /// Takes away the pods of a case, and what makes them.
+    /// Deletes a case's pods and their controllers.
     pub(crate) fn sweep(&mut self) -> anyhow::Result<()> {
         let deployments = "/apis/apps/v1/namespaces/default/deployments";
         let pods = "/api/v1/namespaces/default/pods";
@@ -165,7 +164,7 @@ impl Fixture {
                     left += 1;
                     if item["metadata"]["deletionTimestamp"].is_null() {
                         let name = item["metadata"]["name"].as_str().unwrap_or_default();
-                        // It may have gone with its owner; what stays is found again.
+                        // The object may have been deleted with its owner. Leftovers are listed again.
                         let _ = self.ask("DELETE", &format!("{path}/{name}"), &Value::Null);
                     }
                 }
@@ -179,7 +178,7 @@ impl Fixture {
     }
 }
 
-/// So that images can be named by the registries' own addresses: behind a mirror, the rig has no internet to ask.
+/// Trusts the registries by address, because a mirror would fall back to an upstream that an offline cluster cannot reach.
 fn trust_the_registries(config: &mut Document) {
     let mirror = config.registries.first().and_then(|registry| registry.mirrors.first());
     let authority = mirror.and_then(|mirror| mirror.ca.clone());

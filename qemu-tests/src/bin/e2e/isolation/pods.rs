@@ -1,6 +1,6 @@
-//! Pods: those that look on, and those that take all they can get.
+//! Pod manifests of the isolation suite: bystanders and resource exhausters.
 
-/// A pod on a machine that sees its processes. It serves: what harms it, is seen.
+/// A serving pod that can see its machine's processes, used to detect disruption.
 pub(crate) fn bystander(node: &str) -> String {
     format!(
         "
@@ -21,7 +21,7 @@ spec:
     )
 }
 
-/// It speaks from the second machine's own network, as any host there could.
+/// A host-network pod on the second machine, which stands in for any host on the LAN.
 pub(crate) const BABBLER: &str = "
 apiVersion: v1
 kind: Pod
@@ -35,8 +35,8 @@ spec:
   - {name: shell, image: static-bash, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}
 ";
 
-/// Sends random bytes to the pods' network of the machine `$0`, to all that look for machines, and to the cluster's names, for `$1`
-/// seconds; prints how often.
+/// Sends random bytes to the overlay port of machine `$0`, to peer discovery and to cluster DNS for `$1` seconds. Prints the number of
+/// rounds.
 pub(crate) const BABBLE: &str = "
 set -e
 for ((rounds = 0; SECONDS < $1; rounds++)); do
@@ -49,7 +49,7 @@ done
 echo $((rounds * 50))
 ";
 
-/// All on the first machine, without limits. Each says when it can take no more; some are ended before.
+/// Pods without limits on the first machine. Each logs when it has exhausted its resource, unless it is killed first.
 pub(crate) const ATTACKERS: &str = r"
 apiVersion: v1
 kind: Pod

@@ -1,4 +1,5 @@
-//! A cluster with workloads and volumes is backed up to a bucket, destroyed, and brought back on blank machines with other addresses.
+//! Disaster recovery test: a cluster with workloads and volumes is backed up to S3, destroyed, and restored on blank machines with
+//! different addresses.
 
 #[path = "../../../../../orchestrator/cluster/backup/tests/backup/s3.rs"]
 mod s3;
@@ -17,16 +18,16 @@ use serde_json::{Value, json};
 pub(crate) const STORIES: &[ExtendedScenario] =
     &[("backup_brings_a_destroyed_cluster_back", brought_back)];
 
-/// Of the bucket, on the rig's gateway.
+/// Gateway port of the S3 server.
 const S3_PORT: u16 = 9000;
-/// Where a worker offers its copy.
+/// The port on which a worker serves its backup copy.
 const COPY_PORT: u16 = 6447;
-/// From switching the blank machines on until all serves.
+/// Recovery time target, from powering on the blank machines until all workloads serve.
 const GOAL: Duration = Duration::from_secs(300);
 const NAMESPACE: &str = "shop";
 const SUMS: &str = "cat /local/goods /mirrored/goods /secret/password | md5sum";
 
-/// A database with a volume of each class, and a Service in front of something without state.
+/// A database with a volume of each StorageClass, and a stateless application with a Service.
 const SHOP: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -95,7 +96,7 @@ spec:
   csi: {driver: disk.example, volumeHandle: shared}
 "#;
 
-/// What has to be the same afterwards.
+/// State that the restore must preserve.
 struct Baseline {
     sums: String,
     node: String,
@@ -200,7 +201,8 @@ fn back_up(rig: &Rig, bucket: &s3::Server, key: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The first attempt is cut short by a chunk of a volume that is missing for a while. The volumes go to the machine of the other name.
+/// Restores the cluster. A temporarily missing volume chunk interrupts the first attempt. The volumes move to a machine with a different
+/// name.
 fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Baseline) -> anyhow::Result<()> {
     let place = format!("{}={}", before.node, if before.node == "n1" { "n2" } else { "n1" });
     let endpoint = format!("http://{}", bucket.address);
@@ -228,7 +230,7 @@ fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Baseline) -> 
     };
     let largest = bucket.with(|it| it.iter().max_by_key(|it| it.1.len()).map(|it| it.0.clone()));
     let (name, chunk) = bucket.with(|it| it.remove_entry(&largest?)).context("an empty bucket")?;
-    refused(run(rig), "the same command goes on")?;
+    refused(run(rig), "the same command again to resume")?;
     bucket.with(|it| it.insert(name, chunk));
     let told: Value = serde_json::from_str(&run(rig)?)?;
     for step in told["steps"].as_array().context("no steps")? {
@@ -251,7 +253,10 @@ fn is_back(rig: &mut Rig, before: &Baseline) -> anyhow::Result<()> {
     );
     let revision: u64 =
         rig.field(NAMESPACE, "secret/login", ".metadata.resourceVersion")?.parse()?;
-    ensure!(revision > before.revision + 1_000_000, "resourceVersions go on at {revision}");
+    ensure!(
+        revision > before.revision + 1_000_000,
+        "the resourceVersion after the restore is too low: {revision}"
+    );
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": before.token}});
     let known = rig.kubectl.feed(
         &["create", "-f", "-", "-o", "jsonpath={.status.authenticated}"],

@@ -1,4 +1,4 @@
-//! Keys that are replaced under load, and five years on the rig's clock.
+//! Certificate tests: key rotation under load, and expiry over five simulated years.
 
 mod clients;
 mod expiry;

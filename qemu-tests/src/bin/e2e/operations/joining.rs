@@ -1,4 +1,4 @@
-//! Machines come by tokens and stay out when they are removed; tokens are changed while clients write and read.
+//! Join token tests: machines join with tokens, removed machines cannot rejoin, and tokens rotate under API load.
 
 use std::time::Instant;
 
@@ -17,12 +17,12 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[
 ];
 
 const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
-/// Before and after whatever happens.
+/// Writes required before and after each change.
 const WRITES: u64 = 20;
-/// 256 bits that are not the rig's.
+/// A 256-bit token that differs from the cluster's.
 const NEW_TOKEN: &str = "bmV3IHRva2VuIG9mIHRoZSBjbHVzdGVyLCAzMiBsb24";
 
-/// Does something while clients write and read at n1: none is refused, and no answer is untrue.
+/// Runs an action while clients use n1. No request may be rejected, and the history must be linearizable.
 fn under_clients(
     rig: &mut Rig,
     work: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
@@ -39,13 +39,13 @@ fn under_clients(
     Ok(())
 }
 
-/// Makes a token, and gives a config with it.
+/// Creates a join token and returns a machine config that contains it.
 fn invitation(rig: &Rig, terms: &[&str]) -> anyhow::Result<String> {
     let file = rig.cluster.layout().machine_config().display().to_string();
     rig.podium(&[&["token", "create", "--config", &file], terms].concat())
 }
 
-/// What a worker is offered at its next boot.
+/// Sets a worker's config for its next boot.
 fn offer(rig: &mut Rig, machine: u16, config: &str) -> anyhow::Result<()> {
     Ok(std::fs::write(&rig.cluster.machine(machine).options().config, config)?)
 }
@@ -70,7 +70,7 @@ fn a_token_admits_one() -> anyhow::Result<()> {
     rig.cluster.inject(&Fault::PowerOn(2))?;
     rig.wait_for_line(2, &["the token once is used up"])?;
 
-    // n3 is what a thief makes of n2's disk: its token, and a fresh key.
+    // n3 simulates the theft of n2's disk: the same token with a new key.
     rig.kubectl.run(&["delete", "node/n2", "machine/n2"])?;
     rig.wait_for_line(2, &["the token once was revoked: it is on the disk of n2"])?;
     rig.wait_for_ready(&[0])?;
@@ -81,7 +81,7 @@ fn a_token_admits_one() -> anyhow::Result<()> {
     rig.wait_for_ready(&[0, 2])
 }
 
-/// Of a voter and its worker, which have different tokens for a while, and then other addresses too.
+/// Rotates the token of a voter and its worker, which temporarily have different tokens and then also new addresses.
 fn the_token_is_changed() -> anyhow::Result<()> {
     let options = ClusterOptions { registry: false, ..blank("years-token")? }.with_workers(1);
     let mut rig = Rig::boot(&options)?;
@@ -93,7 +93,7 @@ fn the_token_is_changed() -> anyhow::Result<()> {
     under_clients(&mut rig, |rig| {
         let (name, file) = (machine_name(1), file.display().to_string());
         let said = rig.podium(&["machine", "apply", &name, "--file", &file, "--timeout", "120"])?;
-        ensure!(said.contains("keeps it: cluster.token"), "{said}");
+        ensure!(said.contains("confirmed the config: cluster.token"), "{said}");
         Ok(())
     })?;
     let boot = |rig: &Rig| rig.field("default", "machine/n2", ".status.bootID");

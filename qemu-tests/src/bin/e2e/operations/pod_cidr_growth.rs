@@ -1,4 +1,4 @@
-//! A cluster outgrows its pod network.
+//! Test of a cluster that exhausts its pod CIDR and adds another.
 
 use anyhow::ensure;
 use podium_local_cluster::cluster::ClusterOptions;
@@ -8,10 +8,10 @@ use podium_qemu_tests::suite::ExtendedScenario;
 pub(crate) const STORIES: &[ExtendedScenario] =
     &[("a_full_pod_network_grows_under_its_pods", story)];
 
-/// Takes the last part of the first network.
+/// A Node that takes the last subnet of the first pod CIDR.
 const PLACEHOLDER: &str = "{apiVersion: v1, kind: Node, metadata: {name: placeholder}}";
 
-/// Answers each connection with the address that it comes from.
+/// Server that responds with the client's source address.
 const MIRROR: &str = "mkdir -p /www/cgi-bin
 printf '#!/bin/sh\\necho\\necho $REMOTE_ADDR\\n' >/www/cgi-bin/who
 chmod +x /www/cgi-bin/who
@@ -32,7 +32,7 @@ fn story() -> anyhow::Result<()> {
 
     rig.apply(PLACEHOLDER)?;
     let reason = rig.field("kube-system", "troubles/cluster.pod-network", ".reason")?;
-    ensure!(reason == "PodNetworkFull", "a full network is told as {reason:?}");
+    ensure!(reason == "PodNetworkFull", "unexpected reason for an exhausted pod CIDR: {reason:?}");
     rig.apply(&std::fs::read_to_string(project().join("examples/pod-network.yaml"))?)?;
     rig.cluster.machine(1).power_on()?;
     let part = rig.until("n2 to get its part", |rig| {

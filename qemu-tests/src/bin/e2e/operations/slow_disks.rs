@@ -1,5 +1,5 @@
-//! Poor disks: little is written to them, and voters step back from those that die. The stolen one is a story of `metal`, which has
-//! the image for a TPM.
+//! Tests for low-end disks: idle machines write little, and voters with failing disks step down. The disk theft test is in the bare-metal
+//! suite, whose image supports a TPM.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[
 ];
 
 const BYTES_A_DAY: u64 = 10_000_000;
-/// What a boot has begun is over by then: ext4 has cleared its tables, and the store has given up the history of it.
+/// Time for post-boot writes to finish: ext4's lazy inode table initialization and store compaction.
 const SETTLES: Duration = Duration::from_secs(600);
 
-/// A voter, and a worker with a pod. `PODIUM_IDLE_SECONDS` says for how long, if it is to see more than what happens each minute.
+/// Measures a voter and a worker with one pod. `PODIUM_IDLE_SECONDS` extends the measurement, to include less frequent writes.
 fn idle_machines_write_next_to_nothing() -> anyhow::Result<()> {
     let seconds = std::env::var("PODIUM_IDLE_SECONDS").map_or(Ok(70), |it| it.parse::<u64>())?;
     let (span, budget) = (Duration::from_secs(seconds), BYTES_A_DAY * seconds / 86_400);
@@ -51,7 +51,8 @@ fn idle_machines_write_next_to_nothing() -> anyhow::Result<()> {
     }
 }
 
-/// Three voters and one machine to spare. The first whose disk dies gives it its seat; the second finds nobody, and the cluster goes on.
+/// Uses three voters and a spare machine. The spare replaces the first voter whose disk fails. The second has no replacement, and the
+/// cluster stays available.
 fn voters_with_dying_disks_step_back_and_say_so() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&ClusterOptions { machines: 4, ..blank("years-dying")? })?;
     let told = a_slow_leader_gives_up_lead_and_seat(&mut rig)
@@ -68,7 +69,7 @@ fn a_slow_leader_gives_up_lead_and_seat(rig: &mut Rig) -> anyhow::Result<u16> {
     rig.cluster.inject(&Fault::SlowDisk(victim, Some(1)))?;
     let (begun, mut count) = (Instant::now(), 0);
     rig.until("the slow disk to be taken for dying", |rig| {
-        // More than the disk takes until the next look, so that it is never at rest.
+        // Write more than the disk can handle before the next poll, so that it stays busy.
         for _ in 0..3 {
             count += 1;
             rig.write(witness, &format!("busy-{count}"))?;
@@ -79,9 +80,10 @@ fn a_slow_leader_gives_up_lead_and_seat(rig: &mut Rig) -> anyhow::Result<u16> {
     rig.cluster.inject(&Fault::SlowDisk(victim, None))?;
     rig.wait_for_voters(&others)?;
     print_time(rig, "another has its seat", begun);
-    ensure!(rig.leader()? != victim, "it leads still");
-    // It has begun anew as a worker, and its disk is quick again.
-    says(rig, witness, victim, "StaysSlow")?.context("it has forgotten its disk")?;
+    ensure!(rig.leader()? != victim, "the machine with the failing disk is still the leader");
+    // The machine has restarted as a worker, and its disk is fast again.
+    says(rig, witness, victim, "StaysSlow")?
+        .context("the disk condition was lost in the restart")?;
     Ok(victim)
 }
 
@@ -96,7 +98,7 @@ fn a_leader_whose_disk_fails_says_so_at_last(rig: &mut Rig, gone: u16) -> anyhow
             volumeMounts: [{{name: sys, mountPath: /host}}]}}]}}}}"
     ))?;
     rig.wait_for_pods("kube-system", &["vandal"])?;
-    // What ext4 does when the disk fails it. The answer may go with the node.
+    // Trigger ext4's response to a disk error. The node may exit before it responds.
     let script = "for it in /host/fs/ext4/vd*; do echo dying > $it/trigger_fs_error; done";
     let (broken, begun) = (rig.shell("kube-system", "vandal", script), Instant::now());
     let told = rig.until("its last words", |rig| {
@@ -112,7 +114,7 @@ fn a_leader_whose_disk_fails_says_so_at_last(rig: &mut Rig, gone: u16) -> anyhow
     Ok(())
 }
 
-/// Whether a machine's Node says that its disk is dying, for this reason.
+/// Checks whether a machine's Node has a failing-disk condition with this reason.
 fn says(rig: &mut Rig, witness: u16, machine: u16, reason: &str) -> anyhow::Result<Option<()>> {
     let path = format!("/api/v1/nodes/{}", machine_name(machine));
     let node = rig.cluster.api_of(witness)?.get(&path)?.json()?;

@@ -1,4 +1,5 @@
-//! What `replicated` costs beside `local` and DRBD on the same machines: an fsync, a stream of bytes, and a volume that nobody writes to.
+//! Benchmarks of `replicated` volumes against `local` and DRBD on the same machines: fsync latency, sequential throughput and idle
+//! overhead.
 
 use std::time::Duration;
 
@@ -12,12 +13,12 @@ use super::{claim, drbd, pod};
 const MIB: u32 = 32;
 const SIZE: &str = "128Mi";
 const SYNCS: u32 = 100;
-/// So many make what one costs stand out from what a machine does anyway.
+/// Enough idle volumes to distinguish their overhead from background noise.
 const IDLE: [&str; 8] = ["v0", "v1", "v2", "v3", "v4", "v5", "v6", "v7"];
-/// For so long the processors are watched.
+/// Duration of the CPU measurement.
 const WATCH: Duration = Duration::from_secs(15);
 
-/// What the machine has in use beside caches, in KiB; its ticks of work; and the seconds since it booted.
+/// Script that prints the used memory without caches in KiB, the busy CPU ticks, and the uptime.
 const LOOK: &str = r"
 awk '/^(AnonPages|SUnreclaim|KernelStack|PageTables|Percpu|VmallocUsed):/ {sum += $2} END {print sum}' /proc/meminfo
 awk '/^cpu / {print $2 + $3 + $4 + $7 + $8}' /proc/stat
@@ -34,7 +35,7 @@ pub(crate) fn story() -> anyhow::Result<()> {
 }
 
 fn measure(rig: &mut Rig) -> anyhow::Result<()> {
-    // All copies are on the first two machines then.
+    // This places all replicas on the first two machines.
     rig.kubectl.run(&["cordon", &machine_name(2)])?;
     let here = format!("nodeSelector: {{kubernetes.io/hostname: {}}},", machine_name(0));
     let classes = ["local", "replicated"];
@@ -47,7 +48,7 @@ fn measure(rig: &mut Rig) -> anyhow::Result<()> {
     drbd::start(rig, SIZE)?;
     under_load(rig, drbd::PRIMARY, drbd::PRIMARY)?;
     drbd::check_and_stop(rig)?;
-    // A pod without volumes stands in for the one with, so that the difference is theirs.
+    // The baseline has a pod without volumes, so that the difference is only the volumes' overhead.
     rig.apply(&pod("empty", &[], &here))?;
     rig.wait_for_pods("default", &["empty"])?;
     let before = at_rest(rig)?;
@@ -65,7 +66,7 @@ fn measure(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Of the volume that a pod has on this folder.
+/// Benchmarks the volume that the pod mounts at this directory.
 fn under_load(rig: &Rig, pod: &str, folder: &str) -> anyhow::Result<()> {
     let (file, time) = (format!("/{folder}/file"), |command: String| seconds(rig, pod, &command));
     let writes = time(format!("dd if=/dev/zero of={file} bs=1M count={MIB} conv=fsync"))?;
@@ -80,7 +81,7 @@ fn under_load(rig: &Rig, pod: &str, folder: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// By the machine's own clock.
+/// Times a command by the guest clock.
 fn seconds(rig: &Rig, pod: &str, command: &str) -> anyhow::Result<f64> {
     let script = format!(
         "read a x < /proc/uptime; {command} 2>/dev/null; read b x < /proc/uptime; echo $a $b"
@@ -90,7 +91,7 @@ fn seconds(rig: &Rig, pod: &str, command: &str) -> anyhow::Result<f64> {
     Ok(ended.parse::<f64>()? - began.parse::<f64>()?)
 }
 
-/// MiB in use and percent of a core, on the writer's machine and on the other.
+/// Returns the used MiB and the percent of one core, on the primary and on the secondary.
 fn at_rest(rig: &Rig) -> anyhow::Result<[[f64; 2]; 2]> {
     let script = format!("{LOOK}sleep {}{LOOK}", WATCH.as_secs());
     let watch = |pod| -> anyhow::Result<[f64; 2]> {

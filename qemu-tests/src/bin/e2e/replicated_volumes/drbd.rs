@@ -1,4 +1,4 @@
-//! The peer of the figures: the kernel's DRBD with Debian's tools, protocol C, on the same two machines, disks and tunnel.
+//! DRBD baseline for the volume benchmarks: in-kernel DRBD with Debian's tools and protocol C, on the same machines, disks and tunnel.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use podium_qemu_tests::scenario::{Rig, podium, project};
 
 use super::claim;
 
-/// The pod on the first machine, which has it mounted on a folder of the same name; and the other.
+/// The DRBD pods. The primary, on the first machine, mounts the volume at a directory of its own name.
 pub(crate) const PRIMARY: &str = "drbd";
 const SECONDARY: &str = "drbd-copy";
 pub(crate) const MODULE: &str = "drbd";
@@ -18,7 +18,7 @@ pub(crate) const MODULE: &str = "drbd";
 const PACKAGES: [&str; 7] =
     ["drbd-utils", "e2fsprogs", "libc6", "libext2fs2", "libcom-err2", "libblkid1", "libuuid1"];
 
-/// The shipped image and that module, which it does not have.
+/// Builds the shipped image with the DRBD module added.
 pub(crate) fn image() -> anyhow::Result<PathBuf> {
     let out = project().join(".podium/image-with-drbd");
     let folder = out.display().to_string();
@@ -26,7 +26,7 @@ pub(crate) fn image() -> anyhow::Result<PathBuf> {
     Ok(out)
 }
 
-/// Makes a volume of this size with an ext4, on two block volumes of `local`.
+/// Creates a DRBD volume with ext4 on two `local` block volumes.
 pub(crate) fn start(rig: &mut Rig, size: &str) -> anyhow::Result<()> {
     push_tools(rig)?;
     let sides = [(PRIMARY, 0), (SECONDARY, 1)];
@@ -48,7 +48,7 @@ pub(crate) fn start(rig: &mut Rig, size: &str) -> anyhow::Result<()> {
         let state = rig.strict_shell("default", PRIMARY, "drbdsetup cstate 0")?;
         Ok((state == "Connected").then_some(()))
     })?;
-    // Both are blank, so nothing has to be copied.
+    // Both devices are blank, so the initial sync is skipped.
     let script = format!(
         "drbdsetup new-current-uuid 0 --clear-bitmap; drbdsetup primary 0; grep -q UpToDate/UpToDate /proc/drbd
          /sbin/mkfs.ext4 -q -b 4096 -E nodiscard /dev/drbd0; mkdir /{PRIMARY}; mount /dev/drbd0 /{PRIMARY}"
@@ -56,7 +56,7 @@ pub(crate) fn start(rig: &mut Rig, size: &str) -> anyhow::Result<()> {
     rig.strict_shell("default", PRIMARY, &script).map(drop)
 }
 
-/// That it still has both copies: else it was measured without its network.
+/// Checks that both replicas are still connected, so that the results include replication, and stops DRBD.
 pub(crate) fn check_and_stop(rig: &Rig) -> anyhow::Result<()> {
     let script = format!(
         "grep -q 'Connected .*UpToDate/UpToDate' /proc/drbd; umount /{PRIMARY}; drbdsetup down peer"
@@ -78,7 +78,7 @@ fn push_tools(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cluster.registry().context("the rig has no registry")?.push(&image).map(drop)
 }
 
-/// DRBD is set up from the machine's own network.
+/// Builds a host-network pod, from which DRBD is configured.
 fn pod(name: &str, machine: u16) -> String {
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec: {{nodeSelector: {{kubernetes.io/hostname: {}}}, hostNetwork: true, \
@@ -89,7 +89,7 @@ fn pod(name: &str, machine: u16) -> String {
     )
 }
 
-/// The machine's address in the pod network, where copies of `replicated` are offered too.
+/// Returns the machine's pod network address, which `replicated` volumes also use.
 fn in_tunnel(rig: &Rig, machine: u16) -> anyhow::Result<String> {
     let range =
         rig.field("default", &format!("node/{}", machine_name(machine)), ".spec.podCIDR")?;

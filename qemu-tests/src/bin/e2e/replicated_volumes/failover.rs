@@ -1,4 +1,4 @@
-//! PostgreSQL loses its machine again and again. The machines' disks lose what was not flushed, and tear what was being written.
+//! Repeated failover of PostgreSQL on a replicated volume, with disks that lose or tear unflushed writes.
 
 use anyhow::Context as _;
 use podium_local_cluster::ClusterOptions;
@@ -6,17 +6,17 @@ use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::postgres::{Database, MachineFault};
 use podium_qemu_tests::scenario::Rig;
 
-/// A cluster for each such round: a machine that dies often is on probation for minutes.
+/// The failures of one round. Each round uses a new cluster, because a machine that fails often is quarantined for minutes.
 const ROUND: [MachineFault; 4] =
     [MachineFault::Power, MachineFault::Cable, MachineFault::AllCopies, MachineFault::Pause];
 
-/// Which losses.
+/// The range of failover cases.
 #[derive(clap::Parser)]
 pub(crate) struct Cases {
-    /// The number of the first; it decides the kind of loss, and what the disks' caches keep.
+    /// Index of the first case, which determines the kind of failure and the writes that disk caches keep.
     #[arg(long, default_value_t = 0)]
     first: usize,
-    /// How many.
+    /// The number of cases.
     #[arg(long, default_value_t = ROUND.len())]
     cases: usize,
 }

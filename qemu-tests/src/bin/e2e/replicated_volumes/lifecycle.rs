@@ -1,4 +1,5 @@
-//! A volume grows under its pod, is snapshotted, restored and cloned, is rebuilt on the third machine, and loses its last good copy.
+//! Replicated volume lifecycle test: online expansion, snapshot, restore, clone, rebuild on a third machine, and loss of the last in-sync
+//! replica.
 
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use podium_qemu_tests::scenario::{POD_LIMIT, ReplicaStatus, Rig, Scenario, froze
 
 use super::{claim, pod};
 
-/// It does not wait five minutes for a machine.
+/// A StorageClass that rebuilds without the default five-minute wait for a failed machine.
 const HASTY: &str = "
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -49,7 +50,7 @@ fn grows(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_copies("data").map(drop)
 }
 
-/// Both are read on another machine than the one on which they were made, so from a copy that was filled over the network.
+/// Reads the restored and the cloned volume on another machine, from replicas that were synchronized over the network.
 fn is_copied(rig: &mut Rig) -> anyhow::Result<()> {
     rig.strict_shell("default", "user", "echo monday > /data/day")?;
     rig.apply(SNAPSHOT)?;
@@ -80,13 +81,13 @@ fn on(machine: u16) -> String {
     format!("nodeSelector: {{kubernetes.io/hostname: {}}},", machine_name(machine))
 }
 
-/// The machines of a pod and of the other copy of its claim.
+/// Returns the machines of a pod and of its volume's other replica.
 fn places(rig: &mut Rig, pod: &str, claim: &str) -> anyhow::Result<(u16, u16)> {
     let (copies, writer) = (rig.wait_for_copies(claim)?.in_sync, rig.machine_of(pod)?);
     Ok((writer, copies.into_iter().find(|it| *it != writer).context("there is one copy")?))
 }
 
-/// The copy misses a day. Its machine comes back as the writer's goes, and the writer's comes back when the loss has been accepted.
+/// A replica misses a write and returns as the primary fails. The old primary returns after the data loss has been accepted.
 fn a_loss_is_accepted(rig: &mut Rig) -> anyhow::Result<()> {
     let (writer, other) = places(rig, "user", "data")?;
     let write = |day| format!("echo {day} > /data/day; sync /data/day /data");
@@ -106,7 +107,7 @@ fn a_loss_is_accepted(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_open_nodes()?;
     rig.wait_for_copies("data")?;
     let said = rig.strict_shell("default", "heir", "cat /data/day")?;
-    ensure!(said == "friday", "it has {said:?}");
+    ensure!(said == "friday", "unexpected volume contents: {said:?}");
     Ok(())
 }
 
@@ -119,7 +120,7 @@ fn copies_go(rig: &mut Rig) -> anyhow::Result<()> {
     })
 }
 
-/// How many bytes a copy is told to lack; none only if it is in sync.
+/// Returns a replica's reported out-of-sync bytes; zero only if it is in sync.
 fn lacks(volume: &ReplicaStatus, machine: u16) -> u64 {
     if volume.in_sync.contains(&machine) {
         return 0;
@@ -144,7 +145,7 @@ fn is_rebuilt(rig: &mut Rig) -> anyhow::Result<()> {
         it.syncing == [third] || it.in_sync.contains(&third)
     })?;
     let began = Instant::now();
-    // It may take longer than one wait has, so each waits only for the next step.
+    // A rebuild can exceed the wait timeout, so each wait only requires progress.
     let mut left = u64::MAX;
     while left > 0 {
         let now =

@@ -1,4 +1,4 @@
-//! What else happens to PostgreSQL and its copies while the writer writes. Nothing that was acknowledged is ever missing.
+//! Stress tests for PostgreSQL on a replicated volume under continuous writes. No acknowledged write may be lost.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use podium_qemu_tests::scenario::{Rig, blank, client_on, frozen, refused};
 use podium_qemu_tests::suite::print_time;
 use serde_json::json;
 
-/// A part of a story. It finds all machines on and all copies in sync, and leaves them so.
+/// A test step. It starts and ends with all machines running and all replicas in sync.
 type StressStep = (&'static str, fn(&mut Rig, &Database) -> anyhow::Result<()>);
 
-/// Where copies are offered, as `/proc/net/tcp` writes it: 4420.
+/// The NVMe/TCP port 4420, in the format of `/proc/net/tcp`.
 const PORT_IN_HEX: &str = "1144";
-/// A machine whose gate holds is off by then; without a release it never is.
+/// Shutdown timeout for a machine with held I/O. Shutdown would hang if the I/O were not released.
 const OFF_LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) fn story() -> anyhow::Result<()> {
@@ -32,7 +32,7 @@ pub(crate) fn story() -> anyhow::Result<()> {
     )
 }
 
-/// Volumes lie on disks of their own here, so that a machine outlives its disk.
+/// Volumes use separate disks here, so that a machine survives their failure.
 pub(crate) fn broken_disks() -> anyhow::Result<()> {
     let mut options = ClusterOptions { machines: 3, ..blank("replicated-disks")? };
     options.adjust = |config| {
@@ -67,7 +67,7 @@ fn tell(rig: &mut Rig, parts: &[StressStep]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The machine that writes, the one with the other copy, and the third.
+/// Returns the primary, the secondary and the third machine.
 fn roles(rig: &mut Rig, database: &Database) -> anyhow::Result<[u16; 3]> {
     let (copies, writer) = (rig.wait_for_copies(CLAIM)?.in_sync, database.serving(rig)?);
     let other = copies.into_iter().find(|it| *it != writer).context("there is one copy")?;
@@ -85,10 +85,10 @@ fn no_pod_reaches_a_copy(rig: &mut Rig, database: &Database) -> anyhow::Result<(
         let (address, port) = fields.get(1)?.split_once(':')?;
         (port == PORT_IN_HEX && fields.get(3) == Some(&"0A")).then_some(address)
     });
-    let address = u32::from_str_radix(listens.context("nobody listens at 4420")?, 16)?;
+    let address = u32::from_str_radix(listens.context("port 4420 has no listener")?, 16)?;
     let address = std::net::Ipv4Addr::from(address.to_le_bytes());
     ensure!(!address.is_unspecified(), "copies are offered at every address");
-    // Without input it ends well as soon as it is connected.
+    // Without input, the command succeeds as soon as it connects.
     let script = format!(
         "ping -c 1 -W 10 {address} >/dev/null; if nc -w 3 {address} 4420 -e true; then echo open; else echo closed; fi"
     );
@@ -99,7 +99,7 @@ fn no_pod_reaches_a_copy(rig: &mut Rig, database: &Database) -> anyhow::Result<(
     rig.kubectl.run(&["delete", "pods", "host", "near", "far", "--wait=false"]).map(drop)
 }
 
-/// On both machines a pod takes all memory until it is killed, again and again, while the database's pod has dirty pages to write.
+/// Pods on both machines repeatedly exhaust memory until they are OOM-killed, while the database has dirty pages.
 fn memory_is_short(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, other, _] = roles(rig, database)?;
     let hog = |(name, machine)| {
@@ -123,7 +123,7 @@ fn memory_is_short(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     database.settle(rig).map(drop)
 }
 
-/// Without the other two there is no store that could say that the copy is stale, so the gate goes on holding.
+/// Without quorum the replica cannot be marked stale, so I/O stays held during the shutdown.
 fn shutdown_while_a_gate_holds(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, other, third] = roles(rig, database)?;
     for machine in [other, third] {
@@ -135,7 +135,10 @@ fn shutdown_while_a_gate_holds(rig: &mut Rig, database: &Database) -> anyhow::Re
         Ok(())
     })?;
     let pressed = Instant::now();
-    ensure!(rig.cluster.machine(writer).shut_down(OFF_LIMIT)?, "it is not off after {OFF_LIMIT:?}");
+    ensure!(
+        rig.cluster.machine(writer).shut_down(OFF_LIMIT)?,
+        "the machine did not power off within {OFF_LIMIT:?}"
+    );
     print_time(rig, "off", pressed);
     database.hang_up(writer);
     for machine in [other, third] {
@@ -147,7 +150,7 @@ fn shutdown_while_a_gate_holds(rig: &mut Rig, database: &Database) -> anyhow::Re
     database.settle(rig).map(drop)
 }
 
-/// The half-made copy is not opened. When the writer is back it is finished, and then it has everything.
+/// A partly synchronized replica must not be promoted. The resync completes when the primary returns.
 fn the_writer_dies_during_a_resync(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, other, _] = roles(rig, database)?;
     let mut chance = Rng::new(rig.cluster.seed());
@@ -156,7 +159,7 @@ fn the_writer_dies_during_a_resync(rig: &mut Rig, database: &Database) -> anyhow
     let write =
         "dd if=/dev/urandom of=/data/ballast bs=1M count=40 conv=fsync; md5sum /data/ballast";
     let sum = rig.until("the ballast", |rig| rig.strict_shell("default", POD, write).map(Some))?;
-    // Each piece of the resync takes a round trip, so it lasts until it is seen.
+    // Each resync chunk takes a round trip, so the delay makes the resync long enough to observe.
     let path =
         Path { from: LinkEnd::Machine(writer), to: Some(LinkEnd::Machine(other)), one_way: true };
     rig.cluster.change_links(&LinkFault::Heal(None))?;
@@ -181,17 +184,17 @@ fn the_writer_dies_during_a_resync(rig: &mut Rig, database: &Database) -> anyhow
     Ok(())
 }
 
-/// Has the database read from another copy.
+/// Moves the database to another replica.
 fn move_away(rig: &mut Rig, database: &Database, from: u16) -> anyhow::Result<()> {
     let (node, began) = (machine_name(from), Instant::now());
     rig.kubectl.run(&["cordon", &node])?;
     rig.kubectl.run(&["delete", "pod", POD])?;
-    ensure!(database.verify(rig)? != from, "it is still on {node}");
+    ensure!(database.verify(rig)? != from, "the database is still on {node}");
     print_time(rig, "a deleted pod serves elsewhere", began);
     rig.kubectl.run(&["uncordon", &node]).map(drop)
 }
 
-/// The third machine gets a copy in its place. The broken one is switched off and on, which mends its disk.
+/// The third machine gets a replacement replica. A power cycle then repairs the failed disk.
 fn a_copys_disk_breaks(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, other, third] = roles(rig, database)?;
     breaks(rig, database, other)?;
@@ -204,7 +207,7 @@ fn a_copys_disk_breaks(rig: &mut Rig, database: &Database) -> anyhow::Result<()>
     database.settle(rig).map(drop)
 }
 
-/// It goes on with the other copy alone, and that has everything when the machine is gone.
+/// The database continues on the remote replica, which has all data when the primary's machine fails.
 fn the_writers_breaks(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, ..] = roles(rig, database)?;
     breaks(rig, database, writer)?;

@@ -1,4 +1,4 @@
-//! A network that changes under a cluster of both families, and a machine that has IPv6 alone.
+//! Dual-stack tests: address changes in a running cluster, and an IPv6-only machine.
 
 use std::time::Instant;
 
@@ -27,7 +27,7 @@ fn a_network_changes_under_way() -> anyhow::Result<()> {
     rig.run(&SCENARIOS)
 }
 
-/// Waits until a packet in several pieces comes back from two addresses, one of each family.
+/// Waits until a fragmented ping succeeds to one IPv4 and one IPv6 address.
 fn reach(rig: &mut Rig, addresses: &[&str]) -> anyhow::Result<()> {
     ensure!(addresses.len() == 2, "one of each family, not {addresses:?}");
     for address in addresses {
@@ -79,7 +79,7 @@ fn a_machine_gets_another_address(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The first machine has both families, the second is a worker with IPv6 alone.
+/// Configures the first machine as dual-stack and the second as an IPv6-only worker.
 fn with_ipv6_alone(machine: u16, config: &mut Document) {
     let link = Link {
         port: Some(Port { name: Some("*".to_owned()), ..Port::default() }),
@@ -94,11 +94,11 @@ fn with_ipv6_alone(machine: u16, config: &mut Document) {
     config.cluster.peers = vec!["fd77::10".to_owned()];
 }
 
-/// The rig's registry has no IPv6, so the far ends are the node's own addresses among the pods'.
+/// The local registry has no IPv6, so the test targets the node's own pod network addresses.
 fn a_machine_has_ipv6_alone() -> anyhow::Result<()> {
     let mut options = blank("traffic-ipv6-alone")?;
     (options.machines, options.expect, options.adjust_one) = (2, Some(1), with_ipv6_alone);
-    // The rig knows machines by their addresses of IPv4.
+    // The usual readiness check identifies machines by IPv4 address.
     let mut rig = Rig::prepare(&options)?;
     rig.cluster.power_on()?;
     rig.wait_for_line(1, &["is ready: https://[fd77::11]:6443"])?;

@@ -1,4 +1,4 @@
-//! Visitors keep asking on one connection each, through a voter and a worker, while all behind the gateway changes. None may notice.
+//! Gateway availability test: keep-alive clients of a voter and a worker see no errors while everything behind the gateway changes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,9 +10,9 @@ use podium_qemu_tests::suite::ExtendedScenario;
 pub(crate) const STORIES: &[ExtendedScenario] =
     &[("gateway-under-load", no_visitor_of_the_gateway_notices)];
 
-/// Between two requests of a visitor: the machines are emulated, and have more to do.
+/// Interval between a client's requests, which leaves CPU time for emulated machines.
 const PACE: Duration = Duration::from_millis(20);
-/// Prints the number of the process `node` itself, which has no argument.
+/// Script that prints the PID of the main `node` process, which has no arguments.
 const NODE: &str = r#"for p in /proc/[0-9]*; do [ "$(tr -d '\0' <$p/cmdline)" = /node ] && echo ${p#/proc/}; done 2>/dev/null; true"#;
 
 fn no_visitor_of_the_gateway_notices() -> anyhow::Result<()> {
@@ -50,7 +50,7 @@ fn change_everything(rig: &mut Rig) -> anyhow::Result<()> {
     renew(rig)?;
     roll_out(rig, "second")?;
     let (node, gateway) = (rig.inspect(NODE)?, rig.inspect("echo $gateway")?);
-    // Its answer would come through the process that it ends.
+    // The response would come through the process that is killed.
     let _ =
         rig.inspect(&format!("kill -9 {}", node.split_whitespace().collect::<Vec<_>>().join(" ")));
     rig.until("another node program", |rig| Ok((rig.inspect(NODE)? != node).then_some(())))?;
@@ -73,7 +73,7 @@ fn renew(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Until the old pod is gone.
+/// Rolls out a new backend and waits until the old pod is gone.
 fn roll_out(rig: &mut Rig, word: &str) -> anyhow::Result<()> {
     rig.kubectl_in("gateway", &["set", "env", "deployment/shop", &format!("WORD={word}")])?;
     rig.kubectl_in("gateway", &["rollout", "status", "deployment/shop", POD_LIMIT])?;

@@ -1,4 +1,4 @@
-//! Load balancers: how soon an address is given and moved, what a router is told, and what is left to a cloud.
+//! LoadBalancer tests: address assignment and failover time, BGP announcements, and external cloud controllers.
 
 mod bird;
 
@@ -23,9 +23,9 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[
 
 const API: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
-/// How long one attempt waits, and so how exact the times are.
+/// Timeout per connection attempt, which bounds the measurement error.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// In real seconds.
+/// Failover target in seconds, at default timings.
 const MOVES_WITHIN: f64 = 5.0;
 
 const WEB_EVERYWHERE: &str = "
@@ -123,7 +123,7 @@ fn the_api_outlives_its_machine(rig: &mut Rig, factor: f64) -> anyhow::Result<()
     Ok(())
 }
 
-/// Two machines are left; the one goes that does not announce.
+/// With two machines left, powers off the one that does not announce the address.
 fn an_address_outlives_the_quorum(
     rig: &mut Rig,
     web: SocketAddr,
@@ -134,7 +134,7 @@ fn an_address_outlives_the_quorum(
     for other in rig.cluster.on().into_iter().filter(|it| *it != last) {
         rig.cluster.machine(other).cut_power()?;
     }
-    // Longer than the node's pause, and than the host remembers who has an address.
+    // Longer than both the node's pause and the host's ARP cache lifetime.
     let (began, longest) = (Instant::now(), Duration::from_secs_f64((15.0 * factor).max(70.0)));
     while began.elapsed() < longest {
         answered_after(web, began)?;
@@ -155,7 +155,7 @@ fn announcer(rig: &mut Rig, address: Ipv4Addr) -> anyhow::Result<u16> {
     })
 }
 
-/// Seconds from `began` until a web server answers a new connection.
+/// Returns the seconds from `began` until a web server responds on a new connection.
 fn answered_after(server: SocketAddr, began: Instant) -> anyhow::Result<f64> {
     let attempt = || {
         let mut stream = TcpStream::connect(server)?;
@@ -164,7 +164,7 @@ fn answered_after(server: SocketAddr, began: Instant) -> anyhow::Result<f64> {
         stream.read_exact(&mut [0; 4])
     };
     while let Err(error) = attempt() {
-        ensure!(began.elapsed() < PATIENCE, "nobody answers at the pool's address: {error}");
+        ensure!(began.elapsed() < PATIENCE, "no response from the pool's address: {error}");
         std::thread::park_timeout(ATTEMPT / 10);
     }
     Ok(began.elapsed().as_secs_f64())
@@ -199,7 +199,7 @@ fn a_node_in_a_cloud_with_a_router() -> anyhow::Result<()> {
     bird.wait(&[], &["203.0.113.1/32"])
 }
 
-/// What a cloud's node controller does, call by call.
+/// Replays the API calls of a cloud controller manager's node controller.
 fn a_cloud_completes_the_node(rig: &mut Rig) -> anyhow::Result<()> {
     let node = |rig: &mut Rig| rig.list("/api/v1/nodes")?.pop().context("there is no Node");
     let (new, own) = (node(rig)?, rig.cluster.address(0).to_string());
@@ -214,7 +214,7 @@ fn a_cloud_completes_the_node(rig: &mut Rig) -> anyhow::Result<()> {
     let patch = json!({"metadata": {"labels": {zone: "a"}}, "spec": spec});
     rig.kubectl.run(&["patch", "node", "n1", "--type=merge", "-p", &patch.to_string()])?;
     let addresses = json!([{"type": "InternalIP", "address": own}, {"type": "ExternalIP", "address": "198.51.100.5"}]);
-    // By the version, which is the node's own word, it shows that the node has written again.
+    // The node owns the version field, so its correction shows that the node has updated its status.
     let patch = json!({"status": {"addresses": addresses, "nodeInfo": {"kubeletVersion": "v0"}}});
     rig.kubectl.run(&[
         "patch",
@@ -232,6 +232,6 @@ fn a_cloud_completes_the_node(rig: &mut Rig) -> anyhow::Result<()> {
         && later["spec"]["providerID"] == "example:///i-1"
         && later["metadata"]["labels"][zone] == "a"
         && !later["spec"]["taints"].to_string().contains("uninitialized");
-    ensure!(stays, "what the cloud has written has not stayed: {later}");
+    ensure!(stays, "the node overwrote the cloud controller's fields: {later}");
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! NetworkPolicies drawn by chance, on a voter and a worker: all pairs of six pods are tried against a model, by TCP in both families.
-//! The worker knows the voter's pods from their roster alone.
+//! Randomized NetworkPolicy test on a voter and a worker: TCP connectivity between all pairs of six pods, over IPv4 and IPv6, is compared
+//! with a model. The worker learns the voter's pods only from their PodRoster.
 
 #[path = "../../../../../orchestrator/network/network-policy-rules/tests/packets/model.rs"]
 mod model;
@@ -40,7 +40,7 @@ fn pod(number: usize) -> Value {
     })
 }
 
-/// Gives the addresses of each.
+/// Starts the pods and returns their addresses.
 fn start_pods(rig: &mut Rig) -> anyhow::Result<Vec<Vec<IpAddr>>> {
     rig.add_ipv6()?;
     rig.until("both nodes to have IPv6", |rig| {

@@ -1,7 +1,6 @@
-//! How long it takes from the write of one endpoint until three nodes have it in their kernels, among many Services.
+//! Network programming latency: the time from an EndpointSlice write until three nodes have programmed it, with many Services.
 //!
-//! Nodes are asked how far they are, one after the other, and asking takes time too. So beside the figure stands its floor: the same
-//! write and the same questions, without waiting for any answer to change.
+//! Polling the nodes takes time too, so the report includes a baseline with the same write and polls but no waiting.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +17,10 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-/// Only so many Services get endpoints: emulated machines take minutes for ten thousand writes as it is.
+/// Number of Services with endpoints. Ten thousand writes already take emulated machines minutes.
 const WITH_ENDPOINTS: usize = 1000;
-/// Writes that are under way together share a transaction of the log. Not more: until its handshake is over each is a stranger, and
-/// those of one address displace each other.
+/// Concurrent writers, whose writes share log transactions. More would displace each other, because connections from one address count as
+/// unauthenticated until their handshake completes.
 const WRITERS: usize = 8;
 const ROUNDS: usize = 200;
 
@@ -51,7 +50,7 @@ fn fill(api: &HttpsClient, count: usize) -> anyhow::Result<()> {
     })
 }
 
-/// Up to which revision a node's kernel is programmed.
+/// Returns the revision up to which a node has programmed its kernel.
 fn programmed(session: &mut Session, node: usize) -> anyhow::Result<u64> {
     let page = session
         .request("GET", &format!("/api/v1/nodes/n{}/proxy/metrics", node + 1), &Value::Null)?
@@ -61,7 +60,7 @@ fn programmed(session: &mut Session, node: usize) -> anyhow::Result<u64> {
     Ok(revision.with_context(|| format!("no revision in {page}"))?.parse()?)
 }
 
-/// Writes one slice, and asks every node at its own API: until it has that, or only once.
+/// Writes an EndpointSlice and polls each node's API, until it is programmed if `waits` is set, and otherwise once.
 fn change(sessions: &mut [Session], round: usize, waits: bool) -> anyhow::Result<Duration> {
     let (index, began) = (round % WITH_ENDPOINTS, Instant::now());
     let changed = slice(index, 5);

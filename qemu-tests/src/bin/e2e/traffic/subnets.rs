@@ -1,5 +1,4 @@
-//! Networks as they are: four machines on three subnets, one behind NAT, one behind a link that loses what is larger than 1,400 bytes
-//! and tells nobody.
+//! Multi-subnet test: four machines on three subnets, one behind NAT and one behind a 1,400-byte path MTU black hole.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +13,9 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[("subnets", four_machines_on_t
 const ALL: [u16; 4] = [0, 1, 2, 3];
 const NARROW: u16 = 2;
 const HIDDEN: u16 = 3;
-/// Some two hundred full packets.
+/// Response size: about two hundred full packets.
 const ANSWER_BYTES: usize = 300_000;
-/// Longer than the rig's NAT remembers a flow of datagrams.
+/// Longer than the UDP mapping timeout of the simulated NAT.
 const SILENCE: Duration = Duration::from_secs(65);
 
 const SCENARIOS: [Scenario; 4] = [
@@ -39,7 +38,7 @@ fn four_machines_on_three_subnets() -> anyhow::Result<()> {
     rig.run(&SCENARIOS)
 }
 
-/// A pod that is called as its node, with a large answer, and a Service for it.
+/// Builds a pod that is named after its node and serves a large response, and its Service.
 fn server(machine: u16) -> String {
     let name = machine_name(machine);
     format!(
@@ -65,7 +64,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80}}]}}
     )
 }
 
-/// A large answer by the Service's name, and a ping in fragments.
+/// Checks a large response through the Service name, and a fragmented ping.
 fn reaches(rig: &mut Rig, from: u16, to: u16) -> anyhow::Result<()> {
     let (from, to) = (machine_name(from), machine_name(to));
     let address = rig.kubectl.run(&["get", "pod", &to, "-o", "jsonpath={.status.podIP}"])?;
@@ -89,7 +88,7 @@ fn a_narrow_link_is_found(rig: &mut Rig) -> anyhow::Result<()> {
     let path = Path { from: LinkEnd::Machine(NARROW), to: None, one_way: false };
     rig.cluster.change_links(&LinkFault::Mtu(path, 1400))?;
     let begun = Instant::now();
-    // Asked of a machine with a good link.
+    // Use the API server of a machine with a healthy link.
     let kubectl = rig.kubectl_of(0)?;
     rig.until("the link to be named", |_| {
         let sizes = kubectl.run(&["get", "machines", "-o", "jsonpath={..spec.pathMTU}"])?;

@@ -1,4 +1,4 @@
-//! The images that the tutorials' manifests name, made from Debian's packages and the files in `images/`.
+//! Stand-ins for the images in the tutorial manifests, built from Debian packages and `fixtures/tutorial-images`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,22 +7,22 @@ use podium_local_cluster::debian;
 use podium_local_cluster::registry::content::busybox_and_libraries;
 use podium_qemu_tests::scenario::project;
 
-/// Lists are words with spaces between them.
+/// An image definition. Lists are space-separated.
 struct Recipe {
-    /// Of its archive, and of its folder in `images/`.
+    /// Name of the archive and of the fixture directory.
     name: &'static str,
-    /// What the manifest calls it.
+    /// The image reference in the manifest.
     reference: &'static str,
-    /// Besides [`LIBRARIES`].
+    /// Packages in addition to [`LIBRARIES`].
     packages: &'static str,
-    /// What it has of them besides their libraries.
+    /// Paths to copy from the packages, in addition to shared libraries.
     paths: &'static str,
-    /// What it has of its folder in `images/`.
+    /// Paths to copy from the fixture directory.
     ours: &'static str,
     command: &'static str,
 }
 
-/// What most of the programs load.
+/// Common shared library packages.
 const LIBRARIES: &str = "libc6 libcap2 libgcc-s1 libgcrypt20 libgpg-error0 liblz4-1 liblzma5 libsystemd0 libzstd1 zlib1g";
 
 const RECIPES: [Recipe; 5] = [
@@ -75,7 +75,7 @@ const RECIPES: [Recipe; 5] = [
     },
 ];
 
-/// Writes an archive of each into `.podium/tutorials`.
+/// Writes an archive of each image into `.podium/tutorials`.
 pub(crate) fn write() -> anyhow::Result<Vec<PathBuf>> {
     RECIPES.iter().map(|recipe| recipe.write(&project().join(".podium"))).collect()
 }
@@ -101,14 +101,14 @@ impl Recipe {
     }
 }
 
-/// Debian does this when it installs a package. Without it every pod does, on an emulated processor.
+/// Precompiles Python bytecode, as package installation would. Otherwise every pod compiles it under emulation.
 fn compile_python(tree: &Path) -> anyhow::Result<()> {
     let python = tree.join("usr/bin/python3.11");
     if !python.exists() {
         return Ok(());
     }
     let mut compile = Command::new(python);
-    // The files of an image have no times to compare.
+    // Image files have no modification times to compare.
     compile.args(["-B", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash", "-s"]);
     compile.arg(tree).arg(tree.join("usr/lib"));
     debian::run(compile).map(drop)

@@ -1,5 +1,5 @@
-//! An upgrade, recorded once: the disk as it was before, and every write to it until the next version was blessed. It is kept, so that
-//! the next round goes on with it, and made anew for another image.
+//! Recording of an upgrade: the initial disk and every write until the new version is marked good. It is cached between rounds and
+//! recreated when the image changes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,37 +22,37 @@ use super::{CONFIG_MAPS, WORD, WRITTEN};
 
 const NAME: &str = "upgrade-cuts";
 
-/// An upgrade that can be cut off anywhere.
+/// A recorded upgrade that can be replayed up to any write.
 pub(crate) struct Recording {
     folder: PathBuf,
     about: RecordingInfo,
     log: WriteLog,
-    /// How many entries of the log are in the scratch disk.
+    /// Number of log entries already applied to the scratch disk.
     written: usize,
 }
 
-/// What is kept beside disk and log.
+/// Metadata stored with the disk and the log.
 #[derive(Debug, Serialize, Deserialize)]
 struct RecordingInfo {
     /// The image's digest.
     image: String,
-    /// How many entries the log had when the next version was handed over.
+    /// Log length at the time the new image was uploaded.
     from: usize,
-    /// The states that have booted: from which case, and into which version.
+    /// The states already booted, with their case number and booted version.
     booted: BTreeMap<String, (u64, String)>,
 }
 
-/// One way in which a cut leaves the disk.
+/// One possible disk state after power loss.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PowerCut {
-    /// After so many entries of the log.
+    /// Number of log entries before the cut.
     pub(crate) point: usize,
-    /// A write since the last flush that is lost although later ones are there.
+    /// An unflushed write that is lost although later writes persist.
     pub(crate) lost: Option<usize>,
 }
 
 impl Recording {
-    /// The one that there is, or a new one.
+    /// Opens the cached recording, or creates one.
     pub(crate) fn open() -> anyhow::Result<Self> {
         let folder = layout()?.cluster().join("recording");
         let digest = OsImage::open(&image()?)?.digest()?;
@@ -75,7 +75,7 @@ impl Recording {
         self.log.entries().len() - self.about.from
     }
 
-    /// Each point is two cases: everything that was written is there, or one write since the last flush is not.
+    /// Maps a case to a cut. Each point has two cases: all writes persist, or one unflushed write is lost.
     pub(crate) fn cut(&self, case: u64) -> anyhow::Result<PowerCut> {
         let point = self.about.from + 1 + usize::try_from(case / 2)? % self.points();
         let entries = self.log.entries();
@@ -88,7 +88,7 @@ impl Recording {
         Ok(PowerCut { point, lost })
     }
 
-    /// Makes the disk that a cut leaves.
+    /// Builds the disk as it would be after the cut.
     pub(crate) fn disk_after(&mut self, cut: PowerCut) -> anyhow::Result<PathBuf> {
         let (scratch, disk) = (self.folder.join("scratch.raw"), self.folder.join("cut.raw"));
         let later = self.log.unflushed(cut.point);
@@ -105,7 +105,7 @@ impl Recording {
         Ok(disk)
     }
 
-    /// Where a copy of STATE may lie.
+    /// Returns a scratch location for a copy of STATE.
     pub(crate) fn room(&self) -> anyhow::Result<tempfile::TempDir> {
         Ok(tempfile::tempdir_in(&self.folder)?)
     }
@@ -119,7 +119,7 @@ impl Recording {
         write(&self.folder, &self.about)
     }
 
-    /// How many states have booted, by version.
+    /// Counts the booted states by version.
     pub(crate) fn tally(&self) -> BTreeMap<&str, usize> {
         let mut tally = BTreeMap::new();
         for (_, version) in self.about.booted.values() {
@@ -128,7 +128,7 @@ impl Recording {
         tally
     }
 
-    /// The machine, which is off, with the disk of the last cut.
+    /// Returns a powered-off machine with the disk of the last cut.
     pub(crate) fn machine(&self) -> anyhow::Result<Cluster> {
         let options = ClusterOptions {
             firmware: Firmware::Uefi,
@@ -149,10 +149,10 @@ fn layout() -> anyhow::Result<Layout> {
 fn write(folder: &std::path::Path, about: &RecordingInfo) -> anyhow::Result<()> {
     let (new, path) = (folder.join("about.new"), folder.join("about.json"));
     fs::write(&new, serde_json::to_string_pretty(about)?)?;
-    fs::rename(new, path).context("keep what is known of the recording")
+    fs::rename(new, path).context("save the recording's metadata")
 }
 
-/// Records an upgrade of a machine that has served, and has an object in its store.
+/// Records the upgrade of a healthy machine that has an object in its store.
 fn make(image_digest: String) -> anyhow::Result<RecordingInfo> {
     let options = ClusterOptions {
         firmware: Firmware::Uefi,

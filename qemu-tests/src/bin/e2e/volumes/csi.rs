@@ -1,5 +1,5 @@
-//! A CSI driver in pods (`fixtures/csi/driver.py`), through the whole life of a volume. One machine votes and runs its controller; two are
-//! workers, which are fed no more than their volumes need, and one of them dies.
+//! Volume lifecycle test with an in-cluster CSI driver (`fixtures/csi/driver.py`). A voter runs the controller plugin. Two workers receive
+//! only the objects that their volumes need, and one of them fails.
 
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ pub(crate) const STORIES: &[ExtendedScenario] =
 const NAMESPACE: &str = "csi-test";
 const DRIVER: &str = include_str!("../../../../fixtures/csi/driver.yaml");
 
-/// A database without rights, which can write only by its `fsGroup`.
+/// An unprivileged database that can write only through its `fsGroup`.
 const DATABASE: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -45,7 +45,7 @@ metadata: {name: before}
 spec: {volumeSnapshotClassName: test, source: {persistentVolumeClaimName: data}}
 ";
 
-/// Its claim is made for it, and goes with it.
+/// A pod with a generic ephemeral volume.
 const READER: &str = "
 apiVersion: v1
 kind: Pod
@@ -118,7 +118,7 @@ fn install(rig: &mut Rig) -> anyhow::Result<()> {
         .with("usr/lib/python3/dist-packages", &wheels(&cache.join("csi-h2"), "h2")?)?
         .with("driver.py", &project().join("qemu-tests/fixtures/csi/driver.py"))?;
     rig.cluster.registry().context("a registry")?.push(&image)?;
-    // The kinds of snapshots are defined a moment after the cluster has formed.
+    // The snapshot CRDs are installed shortly after bootstrap.
     rig.until("the driver's manifests", |rig| rig.apply(DRIVER).map(Some))?;
     for node in ["n2", "n3"] {
         let id = format!("machine-{node}");
@@ -127,7 +127,7 @@ fn install(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The claim is made larger while its pod runs, and its node tells how large it is.
+/// Expands the PVC online and checks the size that the node reports.
 fn grow(rig: &mut Rig, pod: &str, machine: u16) -> anyhow::Result<()> {
     kubectl(rig, r#"patch pvc/data -p {"spec":{"resources":{"requests":{"storage":"8Mi"}}}}"#)?;
     until(rig, "pvc/data", ".status.capacity.storage", "8Mi")?;
@@ -143,7 +143,7 @@ fn grow(rig: &mut Rig, pod: &str, machine: u16) -> anyhow::Result<()> {
     })
 }
 
-/// The database's machine dies, and comes back when another has the volume. Returns that one.
+/// Powers off the database's machine until another has the volume, and returns that other machine.
 fn lose(rig: &mut Rig, machine: u16) -> anyhow::Result<u16> {
     let (name, begun) = (machine_name(machine), Instant::now());
     rig.cluster.machine(machine).cut_power()?;
@@ -169,7 +169,7 @@ fn lose(rig: &mut Rig, machine: u16) -> anyhow::Result<u16> {
     Ok(heir)
 }
 
-/// The database's pod and its machine, once it runs on another than this.
+/// Waits until the database runs on a machine other than `not_on`, and returns its pod and machine.
 fn database(rig: &mut Rig, not_on: u16) -> anyhow::Result<(String, u16)> {
     rig.until("the database", |rig| {
         let pods = rig.list("/api/v1/namespaces/csi-test/pods?labelSelector=app%3Ddb")?;
@@ -199,7 +199,7 @@ fn create(rig: &Rig, manifest: &str) -> anyhow::Result<()> {
 fn until(rig: &mut Rig, object: &str, path: &str, wanted: &str) -> anyhow::Result<()> {
     rig.until(&format!("{path} of {object} to be {wanted:?}"), |rig| {
         let found = rig.field(NAMESPACE, object, path)?;
-        ensure!(found == wanted, "it is {found:?}");
+        ensure!(found == wanted, "unexpected value {found:?}");
         Ok(Some(()))
     })
 }

@@ -1,4 +1,4 @@
-//! The built-in drivers: a database that finds its bytes, an NFS server that goes away, and what `local` costs.
+//! Tests of the built-in volume drivers: database persistence, an NFS server outage, and the overhead of `local`.
 
 mod benchmarks;
 mod database;
@@ -12,7 +12,7 @@ pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("local_figures", benchmarks::story),
 ];
 
-/// A claim of the default class.
+/// Builds a PVC of the default StorageClass.
 fn claim(name: &str, size: &str) -> String {
     format!(
         "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: {name}}}\n\

@@ -20,7 +20,7 @@ fn uses(name: &str, containers: &[(&str, &str)]) -> Value {
     json!({"metadata": {"namespace": "shop", "name": name}, "containers": containers})
 }
 
-/// With `more` pods that use nothing.
+/// Builds test data with `more` additional idle pods.
 fn sight(more: usize, order: SortOrder) -> ClusterSnapshot {
     let crashes = json!({"restartCount": 4, "state": {"waiting": {"reason": "CrashLoopBackOff"}}});
     let well = json!({"ready": true});
@@ -51,9 +51,8 @@ fn view(rows: usize, columns: usize, scrolled: usize) -> View {
 }
 
 #[test]
-fn troubles_are_on_top_and_what_is_not_well_is_marked_and_first() {
-    let expected = "\
-cluster demo: 1 of 2 nodes Ready, 2 of 3 pods well
+fn problems_and_unhealthy_rows_are_listed_first() {
+    let expected = "cluster demo: 1 of 2 nodes Ready, 2 of 3 pods healthy
 
 ! Critical, Node n2: It is silent.
   → Switch it on.
@@ -70,7 +69,7 @@ cluster demo: 1 of 2 nodes Ready, 2 of 3 pods well
 }
 
 #[test]
-fn each_order_has_its_first() {
+fn each_sort_order_selects_expected_first_row() {
     let names =
         |order| sight(1, order).pods.into_iter().map(|it| it.state.name).collect::<Vec<_>>();
     assert_eq!(names(SortOrder::Cpu), ["worker", "web", "db", "idle-00"]);
@@ -87,7 +86,7 @@ fn scrolling_ends_with_the_last_pod() {
 }
 
 #[test]
-fn a_frame_fits_any_screen_whatever_tenants_write() {
+fn frame_fits_any_screen_with_untrusted_text() {
     let mut sight = sight(40, SortOrder::Cpu);
     sight.troubles = vec![json!({"cause": "\u{1b}[2J größer ".repeat(50)}); 9];
     sight.pods[0].state.name = "ä".repeat(253);

@@ -1,4 +1,4 @@
-//! One rule: what is done to which resources.
+//! Admission match rule: a set of operations on a set of resources.
 
 use podium_types::Resource;
 use serde::Deserialize;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::admission::Operation;
 
-/// A `RuleWithOperations`, with names if it is a policy's.
+/// A `RuleWithOperations`. Policy rules may also list resource names.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Rule {
@@ -23,7 +23,8 @@ impl Rule {
         Vec::deserialize(rules).unwrap_or_default()
     }
 
-    /// Whether it is for this, in some group and version. `*` is every resource and none of their parts; `pods/*` is pods with theirs.
+    /// Matches the operation and resource, ignoring group and version. `*` matches all resources but no subresources; `pods/*` matches pods
+    /// and their subresources.
     pub(super) fn is_for(&self, operation: Operation, resource: &Resource, part: &str) -> bool {
         let is_named = |named: &String| {
             let (plural, below) = named.split_once('/').unwrap_or((named, ""));
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_every_resource_and_none_of_their_parts() {
+    fn wildcard_matches_all_resources_but_no_subresources() {
         for (named, scope, expected) in [
             ("*", "*", [true, false, true, false]),
             ("*/*", "*", [true, true, true, true]),

@@ -1,4 +1,5 @@
-//! A request as webhooks and policies are shown it: in the version that they name, and with the objects that its client knows.
+//! Versioned view of a request for admission webhooks and policies (Kubernetes' VersionedAttributes): the client-facing objects, converted
+//! to the matched API version.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use crate::authentication::user_info;
 use crate::pipeline::{Pipeline, ServedObject, decode, scale};
 use crate::status::Status;
 
-/// What the match conditions of a webhook can see.
+/// CEL variables available to a webhook's match conditions.
 pub const CONDITION_VARIABLES: [&str; 4] = ["object", "oldObject", "request", "authorizer"];
-/// What is the server's to say, whatever is made of it.
+/// Server-owned metadata fields, which mutations cannot change.
 const KEPT: [&str; 7] = [
     "uid",
     "resourceVersion",
@@ -27,23 +28,22 @@ const KEPT: [&str; 7] = [
     "selfLink",
 ];
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub struct VersionedRequest {
-    /// The version that it is seen in.
+    /// The matched API version.
     pub resource: Resource,
     /// Null for a deletion.
     pub object: Value,
-    /// Null for what is new, and for a connection.
+    /// Null for CREATE and CONNECT.
     pub old: Value,
     /// An `AdmissionRequest` without `uid`, `object` and `oldObject`.
     pub request: Value,
 }
 
-/// An object of one version of a resource in another. Nothing else in admission converts.
+/// Converts an object between versions of a resource. All conversion in admission goes through this function.
 ///
 /// # Errors
-/// Of the webhook that converts a custom kind.
+/// Fails if the CRD's conversion webhook fails.
 pub async fn convert(
     pipeline: &Pipeline,
     mut object: Value,
@@ -67,10 +67,10 @@ pub async fn convert(
 }
 
 impl VersionedRequest {
-    /// `resource` is what [`super::MatchCriteria::matches`] gave for this review and object.
+    /// Builds the view. `resource` is the result of [`super::MatchCriteria::matches`] for this review and object.
     ///
     /// # Errors
-    /// Of [`convert`].
+    /// Fails if [`convert`] fails.
     pub async fn of(
         review: AdmissionRequest<'_>,
         resource: Resource,
@@ -83,17 +83,17 @@ impl VersionedRequest {
         Ok(Self { resource, object, old, request })
     }
 
-    /// The [`CONDITION_VARIABLES`] that are values, for expressions.
+    /// Returns CEL bindings for the [`CONDITION_VARIABLES`] that are plain values.
     #[must_use]
     pub fn bindings(&self) -> Map<String, Value> {
         let values = [&self.object, &self.old, &self.request].map(Value::clone);
         CONDITION_VARIABLES.map(str::to_owned).into_iter().zip(values).collect()
     }
 
-    /// Whether all `matchConditions` are true. One that is false counts more than one that fails.
+    /// Returns true if all `matchConditions` hold. A false condition takes precedence over an evaluation error.
     ///
     /// # Errors
-    /// Why that is not known; the failure policy says what follows.
+    /// Returns the evaluation error. The caller applies the failure policy.
     pub async fn meets(
         &self,
         review: AdmissionRequest<'_>,
@@ -109,11 +109,10 @@ impl VersionedRequest {
         all_met(&asked.expressions, values.map_err(|it| it.0)?)
     }
 
-    /// Takes what somebody has made of [`VersionedRequest::object`] for the object of the stage: without fields that its kind does not have, and
-    /// with the defaults of those that it has.
+    /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and applying defaults.
     ///
     /// # Errors
-    /// Why it cannot be that object: it is of another kind, has fields of wrong types, or says another name or place.
+    /// Fails if the mutation changed the kind, name or namespace, or produced fields of the wrong type.
     pub async fn put_back(
         &self,
         review: AdmissionRequest<'_>,
@@ -132,7 +131,9 @@ impl VersionedRequest {
         let kind = kind_of(review, &self.resource);
         let read = schema::check(kind, changed, FieldValidation::Ignore);
         let mut changed = read
-            .map_err(|error| format!("made what cannot be read: {}", error.message(kind)))?
+            .map_err(|error| {
+                format!("produced an object that cannot be decoded: {}", error.message(kind))
+            })?
             .object;
         decode::set_header(kind, &mut changed);
         if review.is_scale() {
@@ -143,8 +144,9 @@ impl VersionedRequest {
                 self.resource.rules().set_defaults(&mut changed);
             }
             let converted = convert(review.pipeline, changed, &self.resource, &working).await;
-            changed =
-                converted.map_err(|status| format!("made what cannot be converted: {status}"))?;
+            changed = converted.map_err(|status| {
+                format!("produced an object that cannot be converted: {status}")
+            })?;
             review.resource.rules().set_defaults(&mut changed);
         }
         for field in KEPT {
@@ -158,7 +160,7 @@ impl VersionedRequest {
         Ok(())
     }
 
-    /// A new object may be given another name. Who may make it was decided for its namespace.
+    /// Rejects changes to the object's identity. A new object may be renamed, because create is authorized per namespace.
     fn check_identity(&self, review: AdmissionRequest<'_>, changed: &Value) -> Result<(), String> {
         let fixed: [&[&str]; 5] = [
             &["apiVersion"],
@@ -176,7 +178,7 @@ impl VersionedRequest {
     }
 }
 
-/// What the values of conditions come to.
+/// Combines the results of match conditions.
 pub(in crate::admission) fn all_met(
     expressions: &[String],
     values: Vec<Result<Value, String>>,
@@ -194,12 +196,12 @@ pub(in crate::admission) fn all_met(
     met
 }
 
-/// The version in which stages are given the objects of a resource.
+/// Returns the version in which admission plugins receive a resource's objects.
 fn working(resource: &Resource) -> Resource {
     Resource::clone(&Resource::all_of(&resource.definition)[0])
 }
 
-/// Whether the object is one that is not stored, and the same in all versions: a Binding, the options of an exec.
+/// Returns true for objects that are never stored and are identical in all versions, such as a Binding or exec options.
 fn travels(review: AdmissionRequest<'_>) -> bool {
     let part = review.resource.subresource(review.subresource);
     part.is_some_and(|part| !matches!(part.action, Action::Part | Action::Scale))
@@ -226,7 +228,7 @@ async fn show(
     if object::at(&shown, &["metadata", "managedFields"]).is_null() {
         return Ok(shown);
     }
-    // Its managers may be noted in brief.
+    // The managed fields may be in compact form.
     let in_full = ServedObject::made(Arc::new(to.clone()), shown).json();
     serde_json::from_slice(&in_full).map_err(Status::internal)
 }

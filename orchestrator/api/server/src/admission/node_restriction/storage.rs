@@ -1,4 +1,4 @@
-//! What a node may say about volumes: that it has grown one, and which drivers it has.
+//! NodeRestriction rules for storage: a node may report volume expansion and its CSI drivers.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -10,11 +10,11 @@ use serde_json::Value;
 use super::unchanged;
 use crate::stored_objects::lookup;
 
-/// The fields of a claim's status that growing changes on a node.
+/// PVC status fields that node-side expansion changes.
 const GROWTH: [&str; 4] =
     ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
 
-/// The authorizer has let through the status alone, of a claim of one of the node's pods.
+/// Checks a PVC update. The authorizer has already limited it to the status of a PVC used by one of the node's pods.
 pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old else { return Err("can not create claims".into()) };
     for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
@@ -25,16 +25,17 @@ pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String
     others.try_for_each(|field| unchanged(old, new, &["status", field], field))
 }
 
-/// A volume that a node lists as attached is kept from all others.
+/// A node may not list additional volumes as attached, since that would block all other nodes from them.
 pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), String> {
     let attached = |node| list_at(node, &["status", "volumesAttached"]);
     if attached(new).iter().all(|volume| attached(old).contains(volume)) {
         return Ok(());
     }
-    Err("is not allowed to say which volumes it may open".into())
+    Err("is not allowed to add to status.volumesAttached".into())
 }
 
-/// Volumes of a machine's disks name it by this label. With another's, a node would be given that one's pods, and their Secrets.
+/// Local volumes select their node by the hostname label. With another node's value, a node would receive that node's pods and their
+/// Secrets.
 pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), String> {
     let [before, after] = [old, new].map(|node| object::label(node, "kubernetes.io/hostname"));
     if after == before || after.is_none_or(|name| name == object::name(old)) {
@@ -43,7 +44,7 @@ pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), String> {
     Err("can only have its own name in the label kubernetes.io/hostname".into())
 }
 
-/// A CSINode that it writes is its own, and goes with nothing but its Node.
+/// A node may write only its own CSINode, with only its Node as the owner.
 pub(super) fn check_drivers(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     if object::name(old.unwrap_or(new)) != node {
         return Err("can only access CSINode with the same name as the requesting node".into());
@@ -78,7 +79,7 @@ mod tests {
     use crate::authorization::node::storage::tests::{claiming_pod, state};
 
     #[test]
-    fn a_node_says_of_a_claim_only_that_it_has_grown() {
+    fn node_may_update_only_pvc_expansion_status() {
         let claim = |status: Value| json!({"metadata": {"name": "c"}, "status": status});
         let pending = json!([{"type": "FileSystemResizePending"}]);
         let old = claim(json!({"phase": "Bound", "conditions": pending}));
@@ -93,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_no_volume_by_itself() {
+    fn node_cannot_mark_volumes_attached() {
         let (with, without) = (json!({"status": {"volumesAttached": [{"name": "v"}]}}), json!({}));
         assert_eq!(check_attached(&with, &with), Ok(()));
         assert!(check_attached(&without, &with).is_err());
     }
 
     #[test]
-    fn a_node_does_not_pass_for_the_machine_of_another_s_volumes() {
+    fn node_cannot_use_another_nodes_hostname_label() {
         let n1 = |host: &str| json!({"metadata": {"name": "n1", "labels": {"kubernetes.io/hostname": host}}});
         assert!(check_hostname(&n1("n1"), &n1("n2")).is_err());
         assert_eq!(check_hostname(&n1("n2"), &n1("n2")), Ok(()));
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_lists_its_own_drivers_alone() {
+    fn node_may_write_only_its_own_csinode() {
         let of = |name: &str, owner: &str| {
             let owners = json!([{"kind": "Node", "name": owner}]);
             json!({"metadata": {"name": name, "ownerReferences": owners}})
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_given_for_the_drivers_of_a_pods_volumes_as_they_ask() {
+    fn token_audience_must_be_requested_by_the_pods_csi_driver() {
         let state = state();
         assert!(driver_wants_token(&claiming_pod("n1", "data"), "vault", &state));
         assert!(!driver_wants_token(&claiming_pod("n1", "data"), "", &state));

@@ -22,7 +22,7 @@ fn machine(name: &str, number: u8) -> Value {
             {"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]}})
 }
 
-/// With the machines n1 and n4.
+/// Returns a store view with the Machines n1 and n4.
 fn state() -> View {
     let store = EphemeralStore::default();
     let put = |(name, number)| Write::Put {
@@ -67,7 +67,7 @@ fn review_by(
     })
 }
 
-/// As n4, from its own address.
+/// Submits an update as n4, from its own address.
 fn change(resource: &GroupResource, old: &Value, new: &Value) -> Result<(), String> {
     let user = User::node("n4", Some([10, 77, 0, 14].into()));
     review_by(&user, Operation::Update, resource, Some(old), new)
@@ -79,13 +79,13 @@ fn refused(changed: Result<(), String>, why: &str) {
 }
 
 #[test]
-fn a_node_touches_no_pods_of_others() {
+fn node_cannot_modify_other_nodes_pods() {
     let user = User::node("n4", None);
     let pod = |node: &str| json!({"metadata": {"name": "p"}, "spec": {"nodeName": node}});
     let (mine, other) = (pod("n4"), pod("n1"));
     for operation in [Operation::Update, Operation::Delete] {
         assert_eq!(review_by(&user, operation, &PODS, Some(&mine), &mine), Ok(()));
-        // What it writes does not make the pod its own.
+        // Ownership depends on the stored pod, not the submitted one.
         let refusal = review_by(&user, operation, &PODS, Some(&other), &mine);
         refused(refusal, "pods \"p\" is forbidden: node \"n4\" can only ");
     }
@@ -95,7 +95,7 @@ fn a_node_touches_no_pods_of_others() {
 }
 
 #[test]
-fn a_node_does_not_choose_its_pods() {
+fn node_cannot_attract_pods_through_its_node_object() {
     let node = json!({"metadata": {"name": "n4", "labels": {"kubernetes.io/os": "linux", "team": "a"}},
         "spec": {"podCIDR": "10.244.14.0/24", "podCIDRs": ["10.244.14.0/24"]}});
     let with = |path: &str, value: Value| {
@@ -135,7 +135,7 @@ fn a_node_does_not_choose_its_pods() {
 }
 
 #[test]
-fn a_machine_is_who_the_voters_say() {
+fn node_cannot_change_its_machine_identity() {
     let old = machine("n4", 14);
     assert_eq!(change(&MACHINES, &old, &old), Ok(()));
     for (path, value, why) in [
@@ -153,11 +153,11 @@ fn a_machine_is_who_the_voters_say() {
     for voting in ["Allowed", "Preferred"] {
         let mut new = old.clone();
         new["spec"]["voting"] = json!(voting);
-        refused(change(&MACHINES, &old, &new), "is not allowed to modify whether it may vote");
+        refused(change(&MACHINES, &old, &new), "is not allowed to modify its voter eligibility");
     }
     let mut new = old.clone();
     new["spec"]["os"] = json!({"version": "0.2.0", "boot": true});
-    refused(change(&MACHINES, &old, &new), "is not allowed to modify which version it is to run");
+    refused(change(&MACHINES, &old, &new), "is not allowed to modify its desired OS version");
     let mut new = old.clone();
     new["spec"]["publicKey"] = json!("another");
     new["spec"]["endpoint"] = json!("10.77.0.24:51820");
@@ -170,7 +170,7 @@ fn a_machine_is_who_the_voters_say() {
 }
 
 #[test]
-fn an_address_of_another_is_taken_by_speaking_from_it() {
+fn node_claims_a_used_address_only_by_connecting_from_it() {
     let old = machine("n4", 14);
     let claim = |last: u8, from: Option<u8>| {
         let mut new = old.clone();
@@ -188,7 +188,7 @@ fn an_address_of_another_is_taken_by_speaking_from_it() {
 }
 
 #[test]
-fn a_lease_has_the_name_of_its_node() {
+fn node_may_write_only_its_own_lease() {
     let user = User::node("n4", None);
     let lease = |name: &str| {
         let lease = json!({"metadata": {"name": name, "namespace": "kube-node-lease"}});
@@ -199,7 +199,7 @@ fn a_lease_has_the_name_of_its_node() {
 }
 
 #[test]
-fn only_a_node_whose_copy_is_in_sync_takes_a_replicated_volume() {
+fn only_an_in_sync_replica_can_become_primary() {
     let volume = |epoch: u64, writer: u32, in_sync: &[u32]| {
         json!({"metadata": {"name": "v"},
             "spec": {"lastCopy": 2, "copies": [{"id": 1, "nodeName": "n1"}, {"id": 2, "nodeName": "n4"}]},
@@ -210,7 +210,7 @@ fn only_a_node_whose_copy_is_in_sync_takes_a_replicated_volume() {
         change(&resources::REPLICATED_VOLUMES, &volume(3, 1, in_sync), &volume(4, 2, in_sync))
     };
     assert_eq!(take(&[1, 2]), Ok(()));
-    assert!(take(&[1]).is_err_and(|why| why.ends_with("its copy is not in sync")));
+    assert!(take(&[1]).is_err_and(|why| why.ends_with("its replica is not in sync")));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The level `baseline`: nothing by which a pod is known to get hold of its machine.
+//! Checks of the `baseline` Pod Security Standard, which prevents known privilege escalations.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use super::checks::{
 const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_CONTAINER_ANNOTATION: &str = "container.seccomp.security.alpha.kubernetes.io/";
-/// Profiles that confine.
+/// Allowed AppArmor and seccomp profile types.
 pub(super) const PROFILES: [&str; 2] = ["RuntimeDefault", "Localhost"];
-/// What containers have anyway.
+/// Capabilities that containers have by default.
 const CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -31,7 +31,7 @@ const CAPABILITIES: [&str; 13] = [
     "SETUID",
     "SYS_CHROOT",
 ];
-/// Settings of the kernel that are a pod's own, by the version since which they are safe.
+/// Safe namespaced sysctls, each with the minor version that first allowed it.
 const SYSCTLS: [(u32, &str); 14] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),
@@ -99,7 +99,7 @@ pub(super) fn capabilities(pod: &Pod<'_>, _: u32) -> Option<Violation> {
     })
 }
 
-/// What a container asks for beside what is allowed.
+/// Returns the capabilities that a container adds beyond `allowed`.
 pub(super) fn added_beside(container: &Value, allowed: &[&str]) -> Vec<String> {
     let added = list_at(context(container, &["capabilities"]), &["add"]);
     let added = added.iter().filter_map(Value::as_str);
@@ -137,7 +137,7 @@ pub(super) fn host_ports(pod: &Pod<'_>, _: u32) -> Option<Violation> {
     })
 }
 
-/// A probe that names its host lets the machine speak to whomever it names.
+/// Forbids `host` in probes and lifecycle hooks, which would make the node connect to an arbitrary host.
 pub(super) fn probe_hosts(pod: &Pod<'_>, _: u32) -> Option<Violation> {
     const ASKS: [&[&str]; 5] = [
         &["livenessProbe"],
@@ -178,7 +178,7 @@ pub(super) fn proc_mount(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= 35 && pod.has_own_users() { None } else { open_proc(pod) }
 }
 
-/// Containers that see more of `/proc` than others.
+/// Reports containers with a non-default `/proc` mount.
 pub(super) fn open_proc(pod: &Pod<'_>) -> Option<Violation> {
     let mount = |container: &Value| {
         let mount = context(container, &["procMount"]).as_str();
@@ -244,7 +244,7 @@ pub(super) fn seccomp(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     Some(violation("seccompProfile", detail))
 }
 
-/// How it was said before there were fields for it.
+/// Checks the legacy seccomp annotations.
 fn seccomp_by_annotations(pod: &Pod<'_>) -> Option<Violation> {
     let is_allowed = |value: &str| {
         ["runtime/default", "docker/default"].contains(&value) || value.starts_with("localhost/")

@@ -1,4 +1,4 @@
-//! Which checks a standard has, and what all of them do: look at a pod, and say what is wrong in the words of Kubernetes.
+//! Registry of Pod Security checks, and helpers that format violations in Kubernetes' wording.
 
 use std::collections::BTreeSet;
 
@@ -8,21 +8,21 @@ use serde_json::Value;
 use super::level::{Level, Standard, Version};
 use super::{baseline, restricted};
 
-/// A pod, or a template of some.
+/// A pod or pod template.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pod<'a> {
     whole: &'a Value,
     pub(super) spec: &'a Value,
 }
 
-/// What a check finds.
+/// The result of a failed check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Violation {
     pub(super) reason: String,
     pub(super) detail: String,
 }
 
-/// What all of them find; not nothing.
+/// A non-empty list of violations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Violations(Vec<Violation>);
 
@@ -31,14 +31,14 @@ type CheckFn = fn(pod: &Pod<'_>, minor: u32) -> Option<Violation>;
 
 struct Check {
     level: Level,
-    /// Since which version there is one.
+    /// The minor version that introduced the check.
     since: u32,
-    /// Since which version a stricter one of the next level takes its place.
+    /// The minor version from which a `restricted` check overrides this one.
     until_restricted: Option<u32>,
     find: CheckFn,
 }
 
-/// In the order in which people read of them.
+/// All checks, in reporting order.
 const CHECKS: [Check; 19] = [
     always(baseline::app_armor),
     replaced(22, baseline::capabilities),
@@ -73,7 +73,7 @@ const fn strict(since: u32, find: CheckFn) -> Check {
     Check { level: Level::Restricted, since, ..always(find) }
 }
 
-/// What a standard has against a pod, if anything.
+/// Returns the pod's violations of a standard, if any.
 pub(super) fn find(pod: &Pod<'_>, standard: Standard) -> Option<Violations> {
     let minor = match standard.version {
         Version::Minor(minor) => minor,
@@ -121,20 +121,20 @@ impl<'a> Pod<'a> {
         object::annotations(self.whole)
     }
 
-    /// All of them, those that come first before the others.
+    /// Returns init, regular and ephemeral containers, in that order.
     pub(super) fn containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
         let spec = self.spec;
         let lists = ["initContainers", "containers", "ephemeralContainers"];
         lists.into_iter().flat_map(move |list| object::list_at(spec, &[list]))
     }
 
-    /// The names of those that are so.
+    /// Returns the names of the containers that match the predicate.
     pub(super) fn containers_that(&self, are: impl Fn(&Value) -> bool) -> Vec<&'a str> {
         let those = self.containers().filter(|container| are(container));
         those.map(|it| object::str_at(it, &["name"]).unwrap_or_default()).collect()
     }
 
-    /// Whether root in it is nobody on the machine.
+    /// Returns true if the pod runs in its own user namespace.
     pub(super) fn has_own_users(&self) -> bool {
         self.spec.get("hostUsers") == Some(&Value::Bool(false))
     }
@@ -160,7 +160,7 @@ pub(super) fn quoted<Text: AsRef<str>>(texts: impl IntoIterator<Item = Text>) ->
     texts.join(", ")
 }
 
-/// One word or the other, and those it is of: `containers "a", "b"`.
+/// Formats a singular or plural noun followed by names: `containers "a", "b"`.
 pub(super) fn counted(one: &str, several: &str, names: &[&str]) -> String {
     format!("{} {}", plural(one, several, names.len()), quoted(names))
 }
@@ -173,7 +173,7 @@ pub(super) fn containers(names: &[&str]) -> String {
     counted("container", "containers", names)
 }
 
-/// Who has set something: `pod and container "a"`. `None` if nobody has.
+/// Describes where a field is set, such as `pod and container "a"`. `None` if it is set nowhere.
 pub(super) fn setters(pod: bool, of: &[&str]) -> Option<String> {
     match (pod, of) {
         (false, []) => None,
@@ -183,7 +183,7 @@ pub(super) fn setters(pod: bool, of: &[&str]) -> Option<String> {
     }
 }
 
-/// The type of a profile that a context has and that is none of these; it goes to `found`.
+/// Returns true if the security context has a profile type outside `allowed`, and adds that type to `found`.
 pub(super) fn has_other_type(
     of: &Value,
     profile: &str,

@@ -1,4 +1,4 @@
-//! Which standard counts where: levels, versions, and the labels that name them.
+//! Pod Security levels and versions, and the namespace labels that select them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,28 +10,28 @@ pub use crate::pipeline::admission_chain::Level;
 
 const LABEL: &str = "pod-security.kubernetes.io/";
 
-/// A version of the standard, as Kubernetes counts them: `v1.36`.
+/// A Pod Security Standards version, such as `v1.36`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Version {
     Minor(u32),
     Latest,
 }
 
-/// A level as some version has it.
+/// A level at a specific version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
     pub(super) version: Version,
 }
 
-/// What a namespace asks of its pods.
+/// A namespace's Pod Security policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Policy {
-    /// Others are refused.
+    /// Violating pods are rejected.
     pub(super) enforce: Standard,
-    /// Others are written down.
+    /// Violations are recorded in the audit log.
     pub(super) audit: Standard,
-    /// For others there is a warning.
+    /// Violations produce a warning.
     pub(super) warn: Standard,
 }
 
@@ -54,7 +54,7 @@ impl Standard {
         Self { level, version: Version::Latest }
     }
 
-    /// Whether it may refuse pods that the other has let in.
+    /// Returns true if this standard may reject pods that `other` admits.
     pub(super) fn may_refuse_more_than(self, other: Self) -> bool {
         let is_laxer = self.version == other.version && self.level <= other.level;
         self.level != Level::Privileged && !is_laxer
@@ -73,8 +73,8 @@ impl fmt::Display for Standard {
 }
 
 impl Policy {
-    /// What labels say, and what is wrong with them. Where they make no sense, pods have to keep to the strictest standard, and nobody
-    /// is warned.
+    /// Parses namespace labels into a policy and validation errors. An invalid label means the strictest standard for `enforce`, and no
+    /// warnings for `warn`.
     pub(super) fn read(labels: &BTreeMap<String, String>, otherwise: Level) -> (Self, Vec<Cause>) {
         let mut causes = Vec::new();
         let mut policy = Self {
@@ -96,7 +96,7 @@ impl Policy {
             let version = read::<Version>(labels, &format!("{mode}-version"), &mut causes);
             standard.version = version.flatten().unwrap_or(Version::Latest);
         }
-        // Who is strict with pods wants to hear of templates, too.
+        // `warn` defaults to the enforced level, so that violating templates are reported.
         if let [Some(Some(enforced)), _, None] = levels
             && enforced > policy.warn.level
         {
@@ -109,7 +109,7 @@ impl Policy {
     }
 }
 
-/// A label's value: `None` without the label, and `Some(None)` if it makes no sense.
+/// Parses a label: `None` if it is absent, `Some(None)` if it is invalid.
 fn read<Meant: FromStr<Err = &'static str>>(
     labels: &BTreeMap<String, String>,
     label: &str,

@@ -1,4 +1,4 @@
-//! The level `restricted`: what pods should do with.
+//! Checks of the `restricted` Pod Security Standard, which enforces pod hardening best practices.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use super::checks::{
     violation,
 };
 
-/// Since this version pods for Windows need not say what means nothing there.
+/// From this minor version, Windows pods are exempt from Linux-only settings.
 const WINDOWS_SINCE: u32 = 25;
-/// Since this version root is allowed where it is nobody on the machine.
+/// From this minor version, root is allowed inside a user namespace.
 const OWN_USERS_SINCE: u32 = 35;
-/// Volumes that bring nothing of the machine, and are not mounted from elsewhere by its kernel.
+/// Volume types that neither expose the host nor have its kernel mount remote storage.
 const VOLUMES: [&str; 9] = [
     "configMap",
     "csi",

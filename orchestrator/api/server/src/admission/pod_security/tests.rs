@@ -6,7 +6,7 @@ use super::*;
 use crate::admission::Warnings;
 use crate::authentication::User;
 
-/// A pod that keeps to every standard.
+/// A pod that satisfies every standard.
 fn modest() -> Value {
     let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
     json!({
@@ -19,7 +19,7 @@ fn modest() -> Value {
     })
 }
 
-/// The same with a value at a place: `/spec/hostPID`.
+/// The compliant pod with a value set at a JSON pointer, such as `/spec/hostPID`.
 fn with(pointer: &str, value: Value) -> Value {
     let mut pod = modest();
     let (parent, field) = pointer.rsplit_once('/').expect("a path");
@@ -38,7 +38,7 @@ fn found(pod: &Value, level: &str, version: &str) -> String {
 }
 
 #[test]
-fn a_pod_that_asks_for_nothing_keeps_to_every_version() {
+fn minimal_pod_satisfies_every_version() {
     for minor in 0..40 {
         let version = format!("v1.{minor}");
         for level in ["baseline", "restricted"] {
@@ -48,7 +48,7 @@ fn a_pod_that_asks_for_nothing_keeps_to_every_version() {
 }
 
 #[test]
-fn the_baseline_has_kubernetes_words_for_what_it_refuses() {
+fn baseline_violations_use_kubernetes_wording() {
     let context = "/spec/containers/0/securityContext";
     let of = |field: &str| format!("{context}/{field}");
     for (pointer, value, message) in [
@@ -122,7 +122,7 @@ fn the_baseline_has_kubernetes_words_for_what_it_refuses() {
 }
 
 #[test]
-fn what_is_restricted_has_to_be_given_up_in_words() {
+fn restricted_requires_explicit_settings() {
     let bare =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
     assert_eq!(
@@ -158,7 +158,7 @@ fn what_is_restricted_has_to_be_given_up_in_words() {
 }
 
 #[test]
-fn a_version_of_the_standard_has_the_checks_of_its_time() {
+fn checks_depend_on_the_standard_version() {
     let probing =
         with("/spec/containers/0/readinessProbe", json!({"tcpSocket": {"host": "h", "port": 1}}));
     assert_eq!(found(&probing, "baseline", "v1.33"), "");
@@ -172,7 +172,7 @@ fn a_version_of_the_standard_has_the_checks_of_its_time() {
     assert_eq!(found(&root, "restricted", "v1.35"), "");
 }
 
-/// Reviews an object in the namespace `n` with these labels; gives the warnings.
+/// Admits an object into namespace `n`, which has these labels, and returns the warnings.
 fn review(
     labels: &Value,
     resource: &GroupResource,
@@ -216,7 +216,7 @@ fn review(
 }
 
 #[test]
-fn pods_are_refused_and_templates_are_warned_of() {
+fn violating_pods_are_rejected_and_templates_get_warnings() {
     let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
     let pod = with("/spec/hostIPC", json!(true));
     let refused = r#"pods "p" is forbidden: violates PodSecurity "baseline:latest": host namespaces (hostIPC=true)"#;
@@ -232,7 +232,7 @@ fn pods_are_refused_and_templates_are_warned_of() {
 }
 
 #[test]
-fn a_namespace_that_gets_stricter_says_whom_it_would_refuse() {
+fn tightening_a_namespace_warns_about_existing_pods() {
     let namespace = |labels: Value| json!({"metadata": {"name": "n", "labels": labels}});
     let change = |before: Value, after: Value| {
         let (before, after) = (namespace(before), namespace(after));

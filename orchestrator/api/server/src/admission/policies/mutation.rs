@@ -1,4 +1,4 @@
-//! What a mutating policy makes of an object. Each mutation sees what the one before has made, with its defaults.
+//! MutatingAdmissionPolicy evaluation. Each mutation sees the defaulted result of the previous one.
 
 use podium_types::Resource;
 use podium_types::schema::{self, FieldValidation};
@@ -44,7 +44,7 @@ struct MutationRun<'a> {
 }
 
 impl MutationRun<'_> {
-    /// A failure that is ignored gives nothing: no parameters, no match, no change.
+    /// Applies the failure policy. An ignored failure yields no parameters, no match or no change.
     fn tolerate<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
         match outcome {
             Err(_) if self.bound.ignores_failures() => Ok(T::default()),

@@ -1,4 +1,4 @@
-//! The objects that a binding hands to its policy as `params`.
+//! Resolution of an admission policy binding's `paramRef` into `params` objects.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::authentication::{MASTERS, User};
 use crate::pipeline::{ListOptions, Pipeline, ReadOptions, ServedObject, Target};
 use crate::status::Status;
 
-/// The policy runs once for each, and tenants may be able to make them.
+/// Maximum number of parameter objects. The policy runs once for each, and tenants may be able to create them.
 const PARAMETERS_MAX: usize = 256;
 
-/// What is served under a `paramKind`, and stored.
+/// Returns the stored resource that a `paramKind` refers to.
 pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resource>> {
     let is_named = |it: &&Arc<Resource>| {
         it.kind.api_version() == text(kind, "apiVersion")
@@ -25,7 +25,7 @@ pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resou
     pipeline.resources().all().find(is_named).cloned()
 }
 
-/// With which the policy has to run: one null if it has no parameters, and none if they may be missing and are.
+/// Returns the parameters to evaluate the policy with: a single null if it takes none, or an empty list if optional parameters are missing.
 pub(super) async fn of(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
@@ -77,13 +77,14 @@ async fn referred(
     Ok(found.iter().map(ServedObject::value).collect())
 }
 
-/// As a client would, so that they are in the version that is named; from what this server has, which the request has seen.
+/// Reads parameters through the pipeline, which converts them to the requested version. Uses this server's local state, as the request
+/// does.
 async fn read(
     pipeline: &Pipeline,
     target: &Target<'_>,
     selector: &Value,
 ) -> Result<Vec<ServedObject>, Status> {
-    // Whether they may be read was asked of who wrote policy and binding.
+    // Read access was checked when the policy and binding were written.
     let reader = User::authenticated("system:apiserver", [MASTERS.to_owned()]);
     let resource_version = Some(0);
     if !target.name.is_empty() {

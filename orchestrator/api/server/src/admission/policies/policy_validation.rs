@@ -1,5 +1,5 @@
-//! What is asked of a policy or a binding that is written, beside the rules of its kind: that its expressions compile, and that its
-//! author may read the parameters, which its messages could show to anybody.
+//! Admission plugin that validates admission policies and bindings. Expressions must compile, and the author must be able to read the
+//! parameters, because policy messages could reveal them to any user.
 
 use futures::future::BoxFuture;
 use podium_types::validation::{Cause, CauseReason};
@@ -12,7 +12,7 @@ use crate::authorization::Subject;
 use crate::status::Status;
 
 const SEEN: [&str; 5] = ["object", "oldObject", "request", "namespaceObject", "authorizer"];
-/// Where expressions stand that see all variables: the list, the way within an item, and what they may make.
+/// Locations of expressions that can use all variables: the list, the path within an item, and the types they may construct.
 const PLACES: [(&str, &[&str], &[&str]); 5] = [
     ("validations", &["expression"], &[]),
     ("validations", &["messageExpression"], &[]),
@@ -21,7 +21,6 @@ const PLACES: [(&str, &[&str], &[&str]); 5] = [
     ("mutations", &["jsonPatch", "expression"], &["Object", "JSONPatch"]),
 ];
 
-/// See the module.
 #[derive(Debug)]
 pub struct PolicyValidator;
 
@@ -51,7 +50,7 @@ impl ValidatingPlugin for PolicyValidator {
     }
 }
 
-/// Whether the spec of an object that is not new has these fields as before.
+/// Returns true if the request is an update that leaves these spec fields unchanged.
 fn keeps(review: AdmissionRequest<'_>, object: &Value, fields: &[&str]) -> bool {
     review.old.is_some_and(|old| fields.iter().all(|it| old["spec"][it] == object["spec"][it]))
 }
@@ -124,7 +123,7 @@ async fn binding(
     may_read(review, &policy["spec"]["paramKind"], namespace, name).await
 }
 
-/// A kind that is not known yet may turn out to be any.
+/// Requires read access to the parameters. An unknown kind could become any resource, so it requires access to all of them.
 async fn may_read(
     review: AdmissionRequest<'_>,
     kind: &Value,
@@ -136,7 +135,7 @@ async fn may_read(
     let resource = resource.unwrap_or_else(|| pipeline.resource_of("*", "*"));
     let subject = Subject::Object { resource: &resource, subresource: "", namespace, name };
     pipeline.authorize(review.user, "get", subject).await.map_err(|refusal| {
-        let why = format!("who names parameters must be able to read them: {refusal}");
+        let why = format!("the user must be able to read the referenced parameters: {refusal}");
         Status::forbidden(&review.resource.names, review.name, &why)
     })
 }

@@ -1,4 +1,4 @@
-//! What validating policies have against a request, and what follows from it.
+//! ValidatingAdmissionPolicy evaluation and its validation actions (Deny, Warn, Audit).
 
 use serde_json::{Value, json};
 
@@ -9,18 +9,18 @@ use crate::status::Status;
 
 const WHAT: &str = "ValidatingAdmissionPolicy";
 const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
-/// Kubernetes' limit for what a `messageExpression` gives.
+/// Kubernetes' size limit for the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
-/// A validation that is false, or something that has failed.
+/// A failed validation or an evaluation error.
 struct PolicyViolation<'a> {
-    /// Of the validation.
+    /// Index of the validation.
     index: usize,
     reason: &'a str,
     message: String,
 }
 
-/// What the audit log is told.
+/// Audit annotations produced by policies.
 #[derive(Default)]
 struct Annotations {
     failures: Vec<Value>,
@@ -28,7 +28,7 @@ struct Annotations {
     own: std::collections::BTreeMap<String, Vec<String>>,
 }
 
-/// The first refusal counts, and nobody is asked behind it.
+/// Evaluates the policies in order and stops at the first denial.
 pub(super) async fn validate(
     all: &[BoundPolicy],
     review: AdmissionRequest<'_>,
@@ -135,7 +135,7 @@ async fn objections<'a>(
     Ok(objections)
 }
 
-/// One that cannot be computed changes nothing of the outcome.
+/// Returns the message of a failed validation. An error in `messageExpression` does not affect the decision.
 async fn message(trial: &mut PolicyEvaluation<'_>, validation: &Value) -> String {
     let expression = Some(text(validation, "messageExpression")).filter(|it| !it.trim().is_empty());
     let computed = trial.values(Vec::from_iter(expression)).await.unwrap_or_default();
@@ -177,7 +177,7 @@ fn act(
 
 impl Annotations {
     fn add(&mut self, key: String, value: &str) {
-        /// Where Kubernetes cuts one.
+        /// Kubernetes truncates annotation values at this length.
         const VALUE_BYTES_MAX: usize = 10 << 10;
         let value = value[..value.floor_char_boundary(VALUE_BYTES_MAX)].trim().to_owned();
         if !value.is_empty() {

@@ -1,4 +1,4 @@
-//! What a webhook has said, and how much of it reaches the client.
+//! Parsing of a webhook's AdmissionReview response, and size limits on the parts that reach the client.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use serde::Deserialize;
 
 use crate::status::{Details, Status};
 
-/// Warnings become headers. Kubernetes begins to cut them at this many.
+/// Total size of warnings, which become HTTP headers. Kubernetes starts truncating at this size.
 const WARNINGS_BYTES: usize = 4096;
 const MOST_WARNINGS: usize = 32;
-/// A refusal becomes an Event and a condition. Engines of policies fill some pages.
+/// Size limit of a denial message, which ends up in Events and conditions. Policy engines produce several pages of text.
 const MESSAGE_BYTES: usize = 16 * 1024;
 const MOST_CAUSES: usize = 64;
 const MOST_ANNOTATIONS: usize = 64;
-/// Those that clients know.
+/// Status reasons known to clients.
 const REASONS: [&str; 18] = [
     "AlreadyExists",
     "BadRequest",
@@ -37,25 +37,25 @@ const REASONS: [&str; 18] = [
     "UnsupportedMediaType",
 ];
 
-/// What an answer has to fit.
+/// The request that a response must match.
 pub(super) struct ExpectedResponse<'a> {
-    /// Of the webhook.
+    /// The webhook's name.
     pub(super) name: &'a str,
     pub(super) api_version: &'a str,
     pub(super) uid: &'a str,
     pub(super) mutates: bool,
 }
 
-/// An answer that makes sense.
+/// A valid webhook response.
 pub(super) struct Verdict {
     pub(super) warnings: Vec<String>,
-    /// For the audit log.
+    /// Audit annotations.
     pub(super) annotations: Vec<(String, String)>,
-    /// What is to be changed, or the refusal.
+    /// The patch, if any, or the denial.
     pub(super) outcome: Result<Option<json_patch::Patch>, Status>,
 }
 
-// Go takes null for every field.
+// Go accepts null for every field.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Review {
@@ -102,12 +102,12 @@ struct Cause {
 }
 
 impl ExpectedResponse<'_> {
-    /// Reads the answer, or says why it is none to this question.
+    /// Parses the response and validates it against the request.
     pub(super) fn verdict(&self, body: &[u8]) -> Result<Verdict, String> {
         let review: Review =
             serde_json::from_slice(body).map_err(|error| cut(Some(error.to_string()), 256))?;
         let response = review.response.ok_or("webhook response was absent")?;
-        // Nothing of it was asked of the older version.
+        // These checks do not apply to v1beta1.
         if self.api_version.ends_with("/v1") {
             let (version, kind) = (cut(review.api_version, 64), cut(review.kind, 64));
             if version != self.api_version || kind != "AdmissionReview" {
@@ -146,7 +146,7 @@ impl ExpectedResponse<'_> {
             (false, false, Some(_)) => "validating webhook may not return response.patchType",
             (true, true, None) => "webhook returned response.patch but not response.patchType",
             (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
-            (true, true, Some(_)) => "webhook returned another response.patchType than JSONPatch",
+            (true, true, Some(_)) => "webhook returned a response.patchType other than JSONPatch",
         };
         Err(why.to_owned())
     }

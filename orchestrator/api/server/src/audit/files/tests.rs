@@ -7,7 +7,7 @@ async fn text(folder: &Path) -> String {
 }
 
 #[tokio::test]
-async fn however_much_is_written_the_newest_stays_in_bounded_room() {
+async fn rotation_keeps_newest_events_within_the_size_limit() {
     let disk = tempfile::tempdir().expect("a folder");
     let folder = disk.path().join("audit");
     assert_eq!(text(&folder).await, "");
@@ -21,7 +21,7 @@ async fn however_much_is_written_the_newest_stays_in_bounded_room() {
 }
 
 #[tokio::test]
-async fn a_line_that_was_cut_off_spoils_no_other() {
+async fn partial_line_does_not_corrupt_the_next_event() {
     let disk = tempfile::tempdir().expect("a folder");
     fs::write(path(disk.path(), 3), "{}\n{\"ki").expect("written");
     let room = RetentionLimits { file_bytes: 100, backups: 1 };

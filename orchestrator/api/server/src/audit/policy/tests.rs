@@ -23,7 +23,7 @@ fn policy(policy: Value) -> Policy {
 }
 
 #[test]
-fn a_rule_fits_what_it_would_in_kubernetes() {
+fn rules_match_as_in_kubernetes() {
     let anna = User::authenticated("anna", ["team".to_owned()]);
     let of = |resources: &str| json!({"resources": [{"resources": [resources]}]});
     let named = json!({"resources": [{"resources": ["pods"], "resourceNames": ["p"]}]});
@@ -59,7 +59,7 @@ fn a_rule_fits_what_it_would_in_kubernetes() {
 }
 
 #[test]
-fn the_first_rule_counts_with_what_the_policy_omits() {
+fn first_matching_rule_wins_and_inherits_policy_omissions() {
     let policy = policy(
         json!({"omitStages": ["RequestReceived"], "omitManagedFields": true, "rules": [
             {"level": "None", "users": ["admin"]},

@@ -1,7 +1,7 @@
-//! Tokens that others have signed (RFC 7515), and their public keys (RFC 7517, 7518). Pure.
+//! Signature verification for third-party JWTs (RFC 7515) against a JWKS (RFC 7517, 7518). No I/O.
 //!
-//! A token says by which algorithm it is signed, and is believed only as far as that fits the key. There are no algorithms without a
-//! public key (`none`, `HS256`), and keys that a token brings along or points to are not looked at.
+//! The token's algorithm is accepted only if it fits the key. `none` and symmetric algorithms such as `HS256` are unsupported. Keys
+//! embedded in or referenced by a token are ignored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,15 +9,15 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// As much as the head of a stranger's request may have.
+/// Equal to the header size limit for unauthenticated requests.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
-/// A token that names no key is tried with so many. Each takes up to a millisecond, and providers have two or three.
+/// Maximum keys tried for a token without a key ID. Each takes up to a millisecond, and providers have two or three.
 const TRIED_KEYS_MAX: usize = 4;
 
-/// A token that anybody may have made.
+/// An unverified token.
 pub(super) struct Token<'a> {
     header: Header,
-    /// An object.
+    /// Always a JSON object.
     pub(super) claims: Value,
     signed: &'a str,
     signature: Vec<u8>,
@@ -28,7 +28,7 @@ struct Header {
     alg: String,
     #[serde(default)]
     kid: String,
-    /// Extensions that have to be understood; none is.
+    /// Critical extensions. None are supported.
     #[serde(default)]
     crit: Vec<String>,
 }
@@ -40,7 +40,7 @@ pub(super) struct KeySet(Vec<Key>);
 #[derive(Debug, PartialEq, Eq)]
 struct Key {
     id: String,
-    /// Empty if it is for all that fit it.
+    /// Empty if any compatible algorithm is allowed.
     algorithm: String,
     public: PublicKey,
 }
@@ -72,7 +72,7 @@ impl<'a> Token<'a> {
 }
 
 impl KeySet {
-    /// `None` if it is no JWK Set. Keys of other kinds, and for other uses, are passed over.
+    /// Parses a JWK Set, skipping keys of unsupported types or uses. Returns `None` if it is malformed.
     pub(super) fn read(set: &Value) -> Option<Self> {
         Some(Self(set["keys"].as_array()?.iter().filter_map(Key::read).collect()))
     }
@@ -89,7 +89,7 @@ impl Key {
     fn read(key: &Value) -> Option<Self> {
         let text = |field: &str| key[field].as_str().unwrap_or_default();
         let part = |field: &str| bytes(text(field).trim_end_matches('='));
-        // Some write numbers with a sign.
+        // Some providers add a leading sign byte.
         let number = |field| Some(part(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
         let point = || Some([vec![4], part("x")?, part("y")?].concat());
         let public = match (text("use"), text("kty"), text("crv")) {

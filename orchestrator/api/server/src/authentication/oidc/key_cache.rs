@@ -1,7 +1,7 @@
-//! The keys of one provider: found by OpenID Connect Discovery 1.0, and kept until it tells others.
+//! JWKS cache for one OIDC provider. Keys are located by OpenID Connect Discovery 1.0 and kept until the provider publishes others.
 //!
-//! Anybody can send a token that no known key has signed. So the provider is asked by one task at a time, and not again for a while;
-//! tokens of known keys never wait for that. While it does not answer, the keys that it told last go on.
+//! Any client can send a token with an unknown key, so refreshes are single-flight and rate-limited. Tokens with cached keys never wait for
+//! a refresh. While the provider is unreachable, the cached keys stay valid.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,47 +18,46 @@ use crate::webhook_client::{
     CallLimits, ServerLocation, WebhookClient, WebhookRequest, WebhookTarget,
 };
 
-/// Between two questions to a provider, at the least; so for as long a new key may be unknown.
+/// Minimum interval between refreshes. A new key may stay unknown for this long.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Older keys are asked for again when they are used: so one ends that was withdrawn.
+/// Age after which using the keys triggers a refresh, so that withdrawn keys expire.
 const FRESH: Duration = Duration::from_secs(5 * 60);
-/// For each of the two documents. The largest providers tell some 20 KiB of keys.
+/// Limits for fetching the discovery document and the JWKS. The largest providers publish about 20 KiB of keys.
 const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(5), answer_bytes: 256 * 1024 };
 
-/// Where keys come from.
+/// The location of a provider's keys.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Source {
     pub(super) issuer: String,
     pub(super) discovery: String,
-    /// In PEM; empty for the machine's.
+    /// CA bundle in PEM. Empty selects the machine's CAs.
     pub(super) authorities: String,
 }
 
-/// See the module.
 pub(super) struct KeyCache {
     pub(super) source: Source,
     state: Mutex<State>,
 }
 
-/// Times are by the monotonic clock.
+/// Cache state. Times are monotonic.
 #[derive(Default)]
 struct State {
     keys: Arc<KeySet>,
     fetched_at: Option<Duration>,
     asked_at: Option<Duration>,
     coming: Option<PendingFetch>,
-    /// Why the last question had no answer.
+    /// The error of the last refresh.
     failure: Option<String>,
 }
 
-/// That the provider is being asked.
+/// Handle to an in-flight refresh.
 #[derive(Clone)]
 pub(crate) struct PendingFetch(Shared<oneshot::Receiver<()>>);
 
 impl PendingFetch {
-    /// Returns when it has answered, or will not.
+    /// Waits until the refresh succeeds or fails.
     pub(crate) async fn arrival(self) {
-        // Nothing is ever sent.
+        // Completion is signalled by dropping the sender.
         let _ = self.0.await;
     }
 }
@@ -68,7 +67,7 @@ impl KeyCache {
         Self { source, state: Mutex::default() }
     }
 
-    /// Those that are known: the very same for as long as the provider tells no others.
+    /// Returns the cached keys. The `Arc` stays the same until the provider's keys change.
     pub(super) fn keys(self: &Arc<Self>, environment: &Environment, home: &Handle) -> Arc<KeySet> {
         let (keys, fetched_at) = {
             let state = self.state();
@@ -86,7 +85,7 @@ impl KeyCache {
         self.state().failure.clone()
     }
 
-    /// Has the provider asked; `None` if it was a moment ago.
+    /// Starts or joins a refresh. Returns `None` if the last one was too recent.
     pub(super) fn ask(
         self: &Arc<Self>,
         environment: &Environment,
@@ -122,7 +121,7 @@ impl KeyCache {
             Err(why) => {
                 if state.failure.is_none() {
                     let issuer = &self.source.issuer;
-                    tracing::warn!(issuer, why, "an identity provider does not tell its keys");
+                    tracing::warn!(issuer, why, "cannot fetch the keys of an identity provider");
                 }
                 state.failure = Some(why);
             }
@@ -138,7 +137,7 @@ impl Source {
     async fn fetch(&self, callbacks: &dyn WebhookClient) -> Result<KeySet, String> {
         let about = self.get(callbacks, &self.discovery).await?;
         if about["issuer"] != self.issuer {
-            return Err(format!("{} is of another issuer than {}", self.discovery, self.issuer));
+            return Err(format!("the issuer in {} does not match {}", self.discovery, self.issuer));
         }
         let Some(url) = about["jwks_uri"].as_str().filter(|url| url.starts_with("https://")) else {
             return Err(format!("{} has no jwks_uri with https", self.discovery));

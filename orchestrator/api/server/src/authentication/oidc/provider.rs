@@ -1,4 +1,4 @@
-//! What an IdentityProvider makes of the claims of a token. Pure.
+//! OIDC claim validation and claim-to-user mapping for an IdentityProvider. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::SignInError;
 use super::key_cache::Source;
 use crate::authentication::User;
 
-/// A token that has just been made is not refused because the provider's clock is ahead. Kubernetes' figure.
+/// Allowed skew for a provider whose clock is ahead, as in Kubernetes.
 const EARLY_SECONDS: i64 = 300;
 
 /// The spec of an IdentityProvider.
@@ -50,13 +50,13 @@ struct Mappings {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Mapping {
-    /// Empty if there is none.
+    /// The claim name. Empty if unmapped.
     claim: String,
     prefix: String,
 }
 
 impl Provider {
-    /// Of a stored object.
+    /// Parses a stored IdentityProvider.
     pub(super) fn read(record: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
         struct StoredProvider {
@@ -65,7 +65,7 @@ impl Provider {
         serde_json::from_slice::<StoredProvider>(record).ok().map(|stored| stored.spec)
     }
 
-    /// Where its keys come from.
+    /// Returns the location of the provider's keys.
     pub(super) fn source(&self) -> Source {
         let Issuer { url, discovery_url, certificate_authority, .. } = &self.issuer;
         let discovery = match discovery_url.as_str() {
@@ -75,19 +75,19 @@ impl Provider {
         Source { issuer: url.clone(), discovery, authorities: certificate_authority.clone() }
     }
 
-    /// Whether the token says that it is of this provider.
+    /// Returns true if the `iss` claim matches this provider.
     pub(super) fn has_issued(&self, claims: &Value) -> bool {
         claims["iss"] == self.issuer.url
     }
 
-    /// Whether the token says that it is for this cluster.
+    /// Returns true if the `aud` claim contains a configured audience.
     pub(super) fn is_audience(&self, claims: &Value) -> bool {
         one_or_more(&claims["aud"])
             .iter()
             .any(|it| self.issuer.audiences.iter().any(|own| it == own))
     }
 
-    /// The user of a token that the provider has signed.
+    /// Maps the claims of a verified token to a user.
     pub(super) fn user(&self, claims: &Value) -> Result<User, SignInError> {
         let wrong = |claim: &str| SignInError::Claim(claim.to_owned());
         for RequiredClaim { claim, required_value } in &self.claim_validation_rules {
@@ -96,7 +96,7 @@ impl Provider {
             }
         }
         let Mappings { username, groups, uid } = &self.claim_mappings;
-        // Anybody can say that an address is theirs.
+        // An unverified email address proves nothing.
         if username.claim == "email" && claims.get("email_verified").is_some_and(|it| *it != true) {
             return Err(wrong("email_verified"));
         }
@@ -122,7 +122,7 @@ impl Provider {
 }
 
 impl Mapping {
-    /// Names go into headers and logs.
+    /// Validates a name strictly, because names appear in headers and logs.
     fn name(&self, value: &Value) -> Result<String, SignInError> {
         let is_name = |text: &&str| {
             !text.is_empty() && text.trim() == *text && !text.contains(char::is_control)
@@ -133,7 +133,7 @@ impl Mapping {
     }
 }
 
-/// When a token ends that counts now. Times are in seconds since 1970.
+/// Checks that a token is currently valid and returns its expiry. Times are Unix seconds.
 pub(super) fn lifetime(claims: &Value, now: i64) -> Result<i64, SignInError> {
     let time = |claim: &str| {
         let seconds = claims[claim].as_f64().ok_or_else(|| SignInError::Claim(claim.to_owned()));

@@ -1,6 +1,6 @@
-//! The end of a user: connections of a person who is removed are cut, with every watch and program on them.
+//! Disconnection of deleted users. Closes their connections, including all watches and exec sessions.
 //!
-//! New requests are refused by themselves ([`person::is_on_record`]); what has been answered and goes on has to be ended.
+//! [`person::is_on_record`] rejects new requests, but long-running ones must be terminated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use podium_store::{StoreHandle, WatchError};
 
 use crate::authentication::{User, person};
 
-/// Who is unknown when it comes stays so long: it is to be told 401, or was let in a moment ago by another server.
+/// Grace period for a user who is unknown on connecting. The client needs its 401, or another server may have just created the user.
 const HEARING: Duration = Duration::from_secs(5);
 
-/// Done when the user of a connection is none any more. Clones are the same.
+/// Shared future that completes when the connection's user is deleted.
 pub(crate) type DisconnectSignal = Shared<BoxFuture<'static, ()>>;
 
-/// Of a user that may be removed; of others it never is.
+/// Returns a future for the user's deletion. It never completes for users that cannot be deleted.
 pub(crate) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> DisconnectSignal {
     let Some(key) = person::record_of(user) else { return pending().boxed().shared() };
     let (user, store) = (user.clone(), Arc::clone(store));
     async move { removed(&user, &key, &*store).await }.boxed().shared()
 }
 
-/// Whichever comes first.
+/// Completes when either future does.
 pub(crate) fn or(
     one: DisconnectSignal,
     other: impl Future<Output = ()> + Send + 'static,
@@ -41,9 +41,9 @@ async fn removed(user: &User, key: &str, store: &dyn StoreHandle) {
         if !person::is_on_record(user, &view) {
             return;
         }
-        // Who cannot be watched has to connect anew.
+        // If the record cannot be watched, the client must reconnect.
         let Ok(mut watch) = store.watch(key, view.revision()) else { return };
-        // It would keep all that is deleted for as long as the connection lasts.
+        // Holding the view would pin deleted data for the life of the connection.
         drop(view);
         loop {
             match watch.next().await {

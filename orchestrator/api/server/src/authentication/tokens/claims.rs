@@ -1,62 +1,61 @@
-//! What a token says, as Kubernetes' tokens say it.
+//! JWT claims of service account tokens, in Kubernetes' format.
 
 use serde::{Deserialize, Serialize};
 
-/// The claims of a token. Times are in seconds since 1970.
+/// The claims of a token. Times are Unix seconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// For whom it is.
+    /// Audiences.
     pub aud: Vec<String>,
-    /// When it ends.
+    /// Expiry time.
     pub exp: i64,
-    /// When it was made.
+    /// Issue time.
     pub iat: i64,
-    /// Who has made it.
+    /// Issuer.
     pub iss: String,
-    /// Its own name, which no other has.
+    /// Unique token ID.
     pub jti: String,
-    /// To what it is bound.
+    /// Bound objects.
     #[serde(rename = "kubernetes.io")]
     pub bound: BoundObjects,
-    /// When it begins. Only others look at it: nobody has a token before it was made.
+    /// Start of validity. Only external verifiers check it, since a token cannot be presented before it is issued.
     pub nbf: i64,
     /// The user's name.
     pub sub: String,
 }
 
-/// What has to be there for as long as a token is to count.
+/// Objects that must exist for a token to be valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundObjects {
-    /// The namespace of all that has one.
+    /// Namespace of the namespaced objects.
     pub namespace: String,
-    /// The node that it is bound to; of a pod's token, the node of the pod, for information.
+    /// The bound node. In a pod-bound token this is the pod's node, and informational only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<ObjectRef>,
-    /// The pod that it is bound to.
+    /// The bound pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<ObjectRef>,
-    /// The Secret that it is bound to.
+    /// The bound Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<ObjectRef>,
-    /// Whose it is.
+    /// The token's ServiceAccount.
     pub serviceaccount: ObjectRef,
-    /// When it should have been replaced, if it counts for longer than was asked for.
+    /// The requested expiry, if the token's lifetime was extended beyond it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
 
-/// One object, and no later one of its name.
+/// An object reference by name and UID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectRef {
-    /// Its name.
     pub name: String,
-    /// Its uid; empty for a node that was not there.
+    /// Empty if the node did not exist.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
 
 impl Claims {
-    /// Whether the API itself may be asked by it: that is what a token is for whose issuer is among those whom it is for.
+    /// Returns true if the token is valid for the API server: its audiences include its issuer.
     #[must_use]
     pub fn is_for_the_api(&self) -> bool {
         self.aud.contains(&self.iss)

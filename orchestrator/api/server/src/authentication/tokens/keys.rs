@@ -19,25 +19,23 @@ use super::Claims;
 use crate::key_rotation::{Entry, RotationRing};
 
 const ALGORITHM: &str = "ES256";
-/// What the header of a ServiceAccount's token calls it.
+/// The `typ` header of service account tokens.
 const FORM: &str = "JWT";
-/// A token names a handful of objects, and audiences. Longer texts are not looked at.
+/// Longer tokens are rejected unparsed. A token holds only a few object names and audiences.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// Why there are no keys.
+/// Error from loading or generating signing keys.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The record is of another form.
-    #[error("the keys for tokens cannot be read: {0}")]
+    /// The stored record is malformed.
+    #[error("cannot parse the token-signing keys: {0}")]
     Unreadable(#[from] serde_json::Error),
-    /// There is none in it.
-    #[error("there is no key for tokens")]
+    /// The record has no keys.
+    #[error("there is no token-signing key")]
     None,
-    /// One of them is no key.
-    #[error("a key for tokens is none: {0}")]
+    #[error("invalid token-signing key: {0}")]
     Rejected(String),
-    /// None can be made.
-    #[error("a key for tokens cannot be made")]
+    #[error("cannot generate a token-signing key")]
     Made,
 }
 
@@ -53,14 +51,14 @@ impl From<KeyRejected> for KeyError {
     }
 }
 
-/// As they are kept: JSON, whose fields may grow.
+/// Stored form of the keys: JSON that may gain fields.
 #[derive(Serialize, Deserialize)]
 struct StoredKeys {
-    /// The first one signs.
+    /// The first key signs.
     keys: Vec<Entry<StoredKey>>,
 }
 
-/// One key, as it is kept.
+/// Stored form of one key.
 #[derive(Serialize, Deserialize)]
 pub struct StoredKey {
     /// PKCS#8, base64.
@@ -68,37 +66,25 @@ pub struct StoredKey {
 }
 
 impl StoredKey {
-    /// A new one.
-    ///
-    /// # Errors
-    /// When there is no randomness.
+    /// Generates a key. Fails only if the random number generator does.
     pub fn make() -> Result<Self, KeyError> {
         let key =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())?;
         Ok(Self { private: STANDARD.encode(key) })
     }
 
-    /// What tokens call it.
-    ///
-    /// # Errors
-    /// When it is no key.
+    /// Returns the key ID (`kid`), or an error if the key is invalid.
     pub fn id(&self) -> Result<String, KeyError> {
         Key::read(self).map(|key| key.id)
     }
 
-    /// Those of a record.
-    ///
-    /// # Errors
-    /// When it has none, or is of another form.
+    /// Parses a stored record. Fails if it is empty or malformed.
     pub fn ring(record: &[u8]) -> Result<RotationRing<Self>, KeyError> {
         let mut keys = serde_json::from_slice::<StoredKeys>(record)?.keys.into_iter();
         Ok(RotationRing { signer: keys.next().ok_or(KeyError::None)?, others: keys.collect() })
     }
 
-    /// A record of these.
-    ///
-    /// # Errors
-    /// None that is known.
+    /// Serializes a key ring for the store. Not expected to fail.
     pub fn record(
         RotationRing { signer, others }: RotationRing<Self>,
     ) -> Result<Vec<u8>, KeyError> {
@@ -108,7 +94,7 @@ impl StoredKey {
     }
 }
 
-/// See the module.
+/// Token signing and verification keys.
 pub struct Keys(Vec<Key>);
 
 struct Key {
@@ -131,45 +117,36 @@ struct Header<'a> {
 }
 
 impl Keys {
-    /// A record with one new key.
-    ///
-    /// # Errors
-    /// When there is no randomness.
+    /// Generates a record with one key. Fails only if the random number generator does.
     pub fn make() -> Result<Vec<u8>, KeyError> {
         StoredKey::record(RotationRing::alone(StoredKey::make()?, None))
     }
 
-    /// Reads a record.
-    ///
-    /// # Errors
-    /// When it has no keys, or one that cannot be read.
+    /// Loads a stored record. Fails if it has no keys or an invalid one.
     pub fn read(record: &[u8]) -> Result<Self, KeyError> {
         let ring = StoredKey::ring(record)?;
         ring.entries().map(|it| Key::read(&it.key)).collect::<Result<_, _>>().map(Self)
     }
 
-    /// What tokens call them; the first signs.
+    /// Returns the key IDs, with the signing key first.
     #[must_use]
     pub fn ids(&self) -> Vec<String> {
         self.0.iter().map(|key| key.id.clone()).collect()
     }
 
-    /// The key by which a token says that it was signed.
+    /// Returns the unverified key ID from a token's header.
     #[must_use]
     pub fn named_by(token: &str) -> Option<String> {
         let header = URL_SAFE_NO_PAD.decode(token.split_once('.')?.0).ok()?;
         serde_json::from_slice::<Header<'_>>(&header).ok().map(|header| header.kid.to_owned())
     }
 
-    /// A token that says this.
-    ///
-    /// # Errors
-    /// When there is no randomness.
+    /// Signs a service account token. Fails only if the random number generator does.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
         self.sign_as(FORM, claims)
     }
 
-    /// The same of any form.
+    /// Signs a token with the given `typ` header.
     pub(crate) fn sign_as(&self, form: &str, claims: &impl Serialize) -> Result<String, KeyError> {
         let key = self.0.first().ok_or(KeyError::None)?;
         let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": form});
@@ -180,13 +157,13 @@ impl Keys {
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// What a token says, if one of the keys has signed it.
+    /// Verifies a service account token's signature and returns its claims.
     #[must_use]
     pub fn open(&self, token: &str) -> Option<Claims> {
         self.open_as(FORM, token)
     }
 
-    /// The same of any form; a token of another is not looked at.
+    /// Verifies a token with the given `typ` header. Rejects other types.
     pub(crate) fn open_as<Said: DeserializeOwned>(&self, form: &str, token: &str) -> Option<Said> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
@@ -205,7 +182,7 @@ impl Keys {
         serde_json::from_slice(&bytes(claims)?).ok()
     }
 
-    /// Their public halves, for others who want to check a token: a JWK Set (RFC 7517).
+    /// Returns the public keys as a JWK Set (RFC 7517) for external verifiers.
     #[must_use]
     pub fn public(&self) -> Value {
         let keys: Vec<Value> = self.0.iter().map(Key::public).collect();
@@ -224,7 +201,7 @@ impl Key {
     }
 
     fn public(&self) -> Value {
-        // A point is a byte that says so, and its two coordinates.
+        // An uncompressed point is a tag byte followed by the two coordinates.
         let point = self.pair.public_key().as_ref();
         let (x, y) = point.get(1..).unwrap_or_default().split_at(point.len() / 2);
         json!({
@@ -256,7 +233,7 @@ mod tests {
         Keys::read(&Keys::make().expect("a record")).expect("a key")
     }
 
-    /// The same token with another part.
+    /// Replaces one segment of a token.
     fn with(token: &str, place: usize, part: &str) -> String {
         let mut parts: Vec<&str> = token.split('.').collect();
         parts[place] = part;
@@ -264,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_signed_is_read_and_nothing_else() {
+    fn only_correctly_signed_tokens_verify() {
         let keys = new();
         let token = keys.sign(&claims()).expect("signed");
         assert_eq!(keys.open(&token), Some(claims()));
@@ -287,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_signs_no_more_still_counts() {
+    fn previous_signing_key_still_verifies() {
         let (old, new) = (Keys::make().expect("a record"), Keys::make().expect("a record"));
         let before = Keys::read(&old).expect("a key").sign(&claims()).expect("signed");
         let mut both: Value = serde_json::from_slice(&new).expect("JSON");
@@ -304,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn first_form_of_keys_and_tokens_is_read_for_ever() {
-        // Frozen: a record as the first version wrote it, and a token that OpenSSL has signed with its key.
+    fn original_key_and_token_formats_stay_readable() {
+        // Fixture: a record in the original format, and a token that OpenSSL signed with its key.
         let record = br#"{"keys":[{"private":"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/EvfbJp+6i9NeXEJzgSeJNz0PT5z3e5hmQv7f9h2sPShRANCAATJm2aKC5L0ND1B0wh0x9nJYcHEJ879xxt+kvBr8x1msruP4N2kU8ajqKK6quGyV2TXGU05eEVzVV6NDEgJ5DYz"}]}"#;
         let token = "eyJhbGciOiJFUzI1NiIsImtpZCI6IlRwZm8yNllfckhxbWgtZ0w5WGh5UUhSSUJkOXBLdkluSkhPVW9NclBFY0kiLCJ0eXAiOiJKV1QifQ.\
             eyJhdWQiOlsiYSJdLCJleHAiOjIsImlhdCI6MSwiaXNzIjoiaSIsImp0aSI6ImoiLCJrdWJlcm5ldGVzLmlvIjp7Im5hbWVzcGFjZSI6Im5zIiwic2VydmljZWFjY291bnQiOnsibmFtZSI6IiJ9fSwibmJmIjoxLCJzdWIiOiJzIn0.\

@@ -1,4 +1,4 @@
-//! What a node may ask for because its pods have claims ([`podium_types::node_scope::pvcs`]), and its own CSINode.
+//! Node authorizer rules for storage: objects reachable from its pods' PVCs ([`podium_types::node_scope::pvcs`]), and its own CSINode.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -9,12 +9,12 @@ use serde_json::Value;
 use super::{NodeRequest, single};
 use crate::stored_objects::lookup;
 
-/// Whether that is a reason to let it.
+/// Returns true if a storage rule allows the request.
 pub(super) fn allows(node: &str, verb: &str, asked: NodeRequest<'_>, state: &View) -> bool {
     let resource = asked.resource.stored_as();
     let reads = matches!((asked.subresource, verb), ("", "get" | "list" | "watch"));
     if *resource == resources::CSI_NODES {
-        // The name of a new one is in the object.
+        // On create, the name is in the request body.
         let is_own = verb == "create" || single(asked).as_deref() == Some(node);
         return asked.subresource.is_empty() && is_own && verb != "deletecollection";
     }
@@ -33,10 +33,10 @@ pub(super) fn allows(node: &str, verb: &str, asked: NodeRequest<'_>, state: &Vie
     key().is_some_and(|key| claims.iter().any(|claim| brings(claim, &key)))
 }
 
-/// The claims of a node's pods, in one namespace or in all.
+/// Returns the PVCs of a node's pods, in one namespace or in all.
 fn claims_on(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectKey> {
     let (prefix, name) = (ObjectKey::prefix(&resources::PODS, namespace), format!("\"{node}\""));
-    // Most pods are of other nodes, and are not parsed to find that out.
+    // A substring check avoids parsing the many pods of other nodes.
     let texts = state.range(&prefix).filter_map(|record| std::str::from_utf8(&record.value).ok());
     let pods = texts.filter(|text| text.contains(&name)).map(serde_json::from_str::<Value>);
     pods.flatten().filter(|pod| is_bound_to(pod, node)).flat_map(|pod| pvcs::of(&pod)).collect()
@@ -56,7 +56,7 @@ pub(crate) mod tests {
         json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes}})
     }
 
-    /// The claim `data` of a pod on n1 has the volume `disk`; the claim `thief` of a pod on n2 only says so.
+    /// The PVC `data` of a pod on n1 is bound to the volume `disk`. The PVC `thief` of a pod on n2 only references it.
     pub(crate) fn state() -> View {
         let claim = |uid| json!({"metadata": {"uid": uid}, "spec": {"volumeName": "disk"}});
         let secret = |name| json!({"namespace": "system", "name": name});
@@ -93,7 +93,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_reads_what_comes_with_the_claims_of_its_pods_and_no_more() {
+    fn node_reads_only_objects_reachable_from_its_pvcs() {
         let attachment = format!("/{}", attachment_name("disks", "h", "n1"));
         for (resource, path) in [
             (resources::PERSISTENT_VOLUME_CLAIMS, "ns/data"),
@@ -112,7 +112,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_writes_the_status_of_its_pods_claims_and_its_own_drivers() {
+    fn node_writes_its_pvc_status_and_its_csinode() {
         let claims = resources::PERSISTENT_VOLUME_CLAIMS;
         assert!(may("n1", "update", &claims, "ns/data/status"));
         assert!(!may("n2", "update", &claims, "ns/data/status"));

@@ -1,9 +1,8 @@
-//! The roles that every cluster has, those of Kubernetes, and who has them from the start.
+//! Default RBAC roles and bindings (Kubernetes' bootstrap policy).
 //!
-//! A new version may have more rules than the one before. So they are looked at whenever somebody begins to lead ([`reconcile`]): what
-//! is missing is added, what an administrator has added stays, and who wants an object left alone says so in its annotation
-//! `rbac.authorization.kubernetes.io/autoupdate: "false"`. Roles for parts of Kubernetes that are no programs of their own here
-//! (its controllers, its kubelet) are left out, but for those that a cloud's controller-manager counts on.
+//! A release may add rules, so every new leader reconciles them ([`reconcile`]). Missing rules are added and an administrator's additions
+//! are kept. The annotation `rbac.authorization.kubernetes.io/autoupdate: "false"` opts an object out. Roles for components that are not
+//! separate processes in Podium (controllers, kubelet) are omitted, except those that a cloud-controller-manager needs.
 
 mod cloud;
 
@@ -20,9 +19,9 @@ use crate::authentication::{AUTHENTICATED, MASTERS, SERVICE_ACCOUNTS, UNAUTHENTI
 const API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
-/// Those who may ask how a server does.
+/// The group that may read the server's monitoring endpoints.
 const MONITORING: &str = "system:monitoring";
-/// May read what any pod can mount.
+/// Role for reading ClusterTrustBundles, which any pod can mount anyway.
 const TRUST_DISCOVERY: &str = "system:cluster-trust-bundle-discovery";
 
 const READ: &[&str] = &["get", "list", "watch"];
@@ -32,11 +31,11 @@ const ALL: &[&str] =
 const CREATE: &[&str] = &["create"];
 const EVERYTHING: &[&str] = &["*"];
 
-/// All of them, with where they are.
+/// Returns all default roles and bindings with their keys.
 #[must_use]
 pub fn objects() -> Vec<(ObjectKey, Value)> {
     let mut roles = cluster_roles();
-    // Each of these has the rules of the one before.
+    // Each role aggregates the previous one.
     for name in ["view", "edit", "admin"] {
         aggregate(name, &mut roles);
     }
@@ -49,7 +48,7 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
     all.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
 }
 
-/// What makes a cluster have them; nothing if it has. After a deletion there is more to do.
+/// Returns the steps that create or complete the defaults. A deletion step needs another pass.
 #[must_use]
 pub fn reconcile(state: &View) -> Vec<Step> {
     let step = |(key, wanted): (ObjectKey, Value)| {
@@ -62,7 +61,7 @@ pub fn reconcile(state: &View) -> Vec<Step> {
             return None;
         }
         if present["roleRef"] != wanted["roleRef"] {
-            // A binding cannot be led to another role.
+            // A binding's `roleRef` is immutable.
             let (uid, grace_seconds) = (object::uid(&present).to_owned(), None);
             let propagation = Propagation::Background;
             return Some(Step::Delete { key, uid, grace_seconds, propagation });
@@ -75,7 +74,7 @@ pub fn reconcile(state: &View) -> Vec<Step> {
     objects().into_iter().filter_map(step).collect()
 }
 
-/// Adds what is missing; whether that was anything.
+/// Adds the missing parts of `wanted`. Returns true if anything changed.
 fn complete(present: &mut Value, wanted: &Value) -> bool {
     let before = present.clone();
     for (label, value) in object::labels(wanted) {
@@ -93,7 +92,7 @@ fn complete(present: &mut Value, wanted: &Value) -> bool {
         let missing = rule::missing(&rules(present), &rules(wanted));
         add(present, "rules", missing.into_iter().map(|rule| json!(rule)).collect());
     } else {
-        // Its rules follow from its selectors.
+        // An aggregated role's rules derive from its selectors.
         let aggregation = object::child_mut(object::map_of(present), "aggregationRule");
         let mut chosen = Value::Object(aggregation.clone());
         let selectors = object::list_at(wanted, &["aggregationRule", "clusterRoleSelectors"]);
@@ -121,7 +120,7 @@ fn add(object: &mut Value, field: &str, more: Vec<Value>) {
     }
 }
 
-/// Gives a role the rules of those that it chooses.
+/// Fills an aggregated role with the rules of the roles that it selects.
 fn aggregate(name: &str, roles: &mut [Value]) {
     let typed = |role: &Value| serde_json::from_value::<ClusterRole>(role.clone()).ok();
     let all: Vec<ClusterRole> = roles.iter().filter_map(typed).collect();
@@ -139,13 +138,13 @@ fn role(name: &str, rules: Vec<Value>) -> Value {
     })
 }
 
-/// The same role, whose rules `admin`, `edit` or `view` has as well.
+/// Labels a role for aggregation into `admin`, `edit` or `view`.
 fn part_of(whole: &str, mut role: Value) -> Value {
     object::set_label(&mut role, &format!("{GROUP}/aggregate-to-{whole}"), Some("true"));
     role
 }
 
-/// A role that has the rules of all roles that are part of it.
+/// Builds an aggregated ClusterRole.
 fn whole(name: &str) -> Value {
     let mut role = role(name, Vec::new());
     let label = format!("{GROUP}/aggregate-to-{name}");
@@ -161,7 +160,7 @@ fn on_paths(paths: &[&str]) -> Value {
     json!({"verbs": ["get"], "nonResourceURLs": paths})
 }
 
-/// May approve certificates of one signer.
+/// Builds a role that may approve CSRs for one signer.
 fn approver(signer: &str) -> Value {
     let mut rule = on(&["approve"], "certificates.k8s.io", &["signers"]);
     rule["resourceNames"] = json!([format!("kubernetes.io/{signer}")]);
@@ -241,7 +240,7 @@ fn cluster_roles() -> Vec<Value> {
     roles
 }
 
-/// What programs ask for that people add to a cluster.
+/// Roles that cluster add-ons expect.
 fn for_programs() -> [Value; 6] {
     let events = || on(&["create", "patch", "update"], "", &["events"]);
     let read_update = &["get", "list", "watch", "update", "patch"];
@@ -319,7 +318,7 @@ fn for_programs() -> [Value; 6] {
     ]
 }
 
-/// What the sidecars of drivers ask for whose manifests bring no roles of their own.
+/// Roles for CSI sidecars whose manifests define none.
 fn for_sidecars() -> [Value; 2] {
     let change = &["get", "list", "patch", "update", "watch"];
     let events = || on(&["create", "get", "list", "patch", "update", "watch"], "", &["events"]);
@@ -343,7 +342,7 @@ fn for_sidecars() -> [Value; 2] {
     ]
 }
 
-/// Beyond what an editor may: to let others into the namespace.
+/// Rules that `admin` adds to `edit`: granting access to the namespace.
 fn for_admin() -> Vec<Value> {
     vec![
         on(CREATE, "authorization.k8s.io", &["localsubjectaccessreviews"]),
@@ -351,7 +350,7 @@ fn for_admin() -> Vec<Value> {
     ]
 }
 
-/// Beyond what a viewer may: to change what runs, to enter it, and to read Secrets.
+/// Rules that `edit` adds to `view`: changing workloads, exec, and reading Secrets.
 fn for_edit() -> Vec<Value> {
     let streams = ["pods/attach", "pods/exec", "pods/portforward", "pods/proxy"];
     vec![
@@ -392,7 +391,7 @@ fn for_edit() -> Vec<Value> {
         on(WRITE, "autoscaling", &["horizontalpodautoscalers"]),
         on(WRITE, "batch", &["cronjobs", "jobs"]),
         on(WRITE, "networking.k8s.io", &["ingresses", "networkpolicies"]),
-        // Gateways open ports of all nodes, so they are for the cluster's administrators to give away.
+        // Gateways open ports on all nodes, so only cluster administrators grant access to them.
         on(WRITE, gateway::GROUP, &["grpcroutes", "httproutes", "referencegrants", "tlsroutes"]),
         on(WRITE, "policy", &["poddisruptionbudgets"]),
         on(WRITE, "snapshot.storage.k8s.io", &["volumesnapshots"]),
@@ -400,7 +399,7 @@ fn for_edit() -> Vec<Value> {
     ]
 }
 
-/// Everything of a namespace by which nobody gets more rights: so no Secrets, roles or programs.
+/// Rules of `view`: all namespaced reads that cannot escalate privileges, so no Secrets, roles or exec.
 fn for_view() -> Vec<Value> {
     vec![
         on(
@@ -463,7 +462,7 @@ fn for_view() -> Vec<Value> {
     ]
 }
 
-/// What servers ask for that extend the API.
+/// The role that extension API servers need.
 fn authentication_reader() -> Value {
     let mut rule = on(READ, "", &["configmaps"]);
     rule["resourceNames"] = json!(["extension-apiserver-authentication"]);
@@ -473,7 +472,7 @@ fn authentication_reader() -> Value {
     role
 }
 
-/// Gives the role of this name.
+/// Builds a binding to the role of the same name.
 fn binding(name: &str, subjects: Vec<Value>) -> Value {
     let mut binding = role(name, Vec::new());
     object::map_of(&mut binding).remove("rules");

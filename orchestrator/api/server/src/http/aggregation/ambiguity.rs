@@ -1,4 +1,4 @@
-//! Requests that another server could read differently than this one has ([`crate::request_info`]) are not passed on.
+//! Rejection of ambiguous requests, which an aggregated server could parse differently from this one ([`crate::request_info`]).
 
 use http::Method;
 
@@ -8,12 +8,12 @@ use crate::status::Status;
 
 pub(super) fn refuse(method: &Method, path: &str, asked: &RequestInfo) -> Result<(), Status> {
     if path.to_ascii_lowercase().contains("%2f") {
-        return Err(Status::bad_request("no part of the path may have a '/' in it"));
+        return Err(Status::bad_request("path segments must not contain '/'"));
     }
     let path = decode(path, false);
     let mut parts = path.strip_suffix('/').unwrap_or(&path).split('/').skip(1);
     if parts.any(|part| matches!(part, "" | "." | "..")) {
-        return Err(Status::bad_request("no part of the path may be empty, '.' or '..'"));
+        return Err(Status::bad_request("path segments must not be empty, '.' or '..'"));
     }
     match *method {
         Method::GET | Method::HEAD => Ok(()),
@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_lead_elsewhere_is_refused() {
+    fn ambiguous_requests_are_rejected() {
         for path in [
             "/namespaces/a/fish/f/../../../b/fish",
             "/fish/%2e%2e/x",

@@ -1,4 +1,4 @@
-//! Whether a registered server is there, as far as objects tell; and the condition that says so, with Kubernetes' reasons. Pure.
+//! The Available condition of an APIService, derived from its Service and EndpointSlices with Kubernetes' reasons. No I/O.
 
 use podium_store::{Record, View};
 use podium_types::kind::resources;
@@ -42,12 +42,12 @@ pub(super) fn behind(
     Ok(ready.iter().map(|it| format!("{}:{}", it.address, it.port)).collect())
 }
 
-/// Where the slices of a namespace are in the store.
+/// Returns the store key prefix of a namespace's EndpointSlices.
 pub(super) fn slices(namespace: &str) -> String {
     ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace))
 }
 
-/// The step that makes an APIService say this, unless it does. Conditions of others stay.
+/// Returns the step that sets the Available condition, if it differs. Other conditions are kept.
 pub(super) fn tell(record: &Record, (reason, message): (&str, &str), now: Now) -> Option<Step> {
     let object = parse(record);
     let status = if [PASSED, LOCAL.0].contains(&reason) { "True" } else { "False" };

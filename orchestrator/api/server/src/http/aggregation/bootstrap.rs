@@ -1,7 +1,7 @@
-//! What the leader keeps in every cluster for the sake of others: the ConfigMap from which API servers learn whom to believe, and a
-//! local APIService for each built-in version of a group.
+//! Objects that the leader maintains for API aggregation: the `extension-apiserver-authentication` ConfigMap, and a local APIService for
+//! each built-in group version.
 //!
-//! `metrics.k8s.io` gets none. The name is for whoever installs another server of it, and helm takes no object that is there already.
+//! `metrics.k8s.io` gets no APIService. The name stays free for another metrics server, because Helm does not adopt existing objects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use crate::authentication::client_certificate::AUTHORITY;
 use crate::step_executor;
 
 const CONFIG_MAP: &str = "extension-apiserver-authentication";
-/// The label of local APIServices that nobody has asked for.
+/// Label of automatically created local APIServices.
 const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// What is refused for good is tried so often.
+/// Maximum retry backoff for rejected writes.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 impl Aggregator {
@@ -46,7 +46,10 @@ impl Aggregator {
                 step_executor::make_all(&self.pipeline, &User::system("aggregator"), steps).await;
             if let Some(status) = made.into_iter().find_map(Result::err) {
                 // In a new cluster the namespace may not be there yet.
-                tracing::debug!(message = status.message, "cannot write yet");
+                tracing::debug!(
+                    message = status.message,
+                    "cannot write the API aggregation objects yet"
+                );
                 tokio::time::sleep(pause).await;
                 pause = LONGEST_PAUSE.min(pause.saturating_mul(2));
                 continue;
@@ -63,7 +66,7 @@ impl Aggregator {
     }
 }
 
-/// What makes the ConfigMap say what is true. Keys of others stay.
+/// Returns the step that brings the ConfigMap up to date. Other keys are kept.
 fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Option<Step> {
     let list = |one: &str| json!([one]).to_string();
     let data = json!({
@@ -87,7 +90,7 @@ fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Optio
     (!is_true).then(|| Step::Patch { key: key.clone(), subresource: None, patch })
 }
 
-/// What makes the local APIServices be those of this version of Podium, and all that are local say that they are available.
+/// Returns the steps that sync local APIServices with this release and mark them all available.
 fn local_services(view: &View, now: Now) -> Vec<Step> {
     let built_in = kinds::served().iter().map(|it| (&*it.kind.group, &*it.kind.version));
     let mut missing: BTreeMap<String, (&str, &str)> = built_in

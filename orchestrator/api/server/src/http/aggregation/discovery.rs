@@ -1,6 +1,6 @@
-//! Registered servers in discovery, among what is served here: groups and their versions in the order of their priorities.
+//! Merging of aggregated API servers into discovery, ordered by group and version priority.
 //!
-//! Only what is known already is said; no server is asked for it.
+//! Uses only cached data and never contacts a server.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use super::{Aggregator, DiscoveryCache, Registration};
 
-/// The priorities of a built-in group and of its versions; Kubernetes' lie about there.
+/// Group and version priority of built-in APIs, close to Kubernetes' values.
 pub(super) const BUILT_IN: (i64, i64) = (17_000, 15);
-/// Those that Kubernetes gives custom resources.
+/// Group and version priority that Kubernetes gives custom resources.
 const CUSTOM: (i64, i64) = (1000, 100);
 
-/// The servers that have a say in discovery, with what they have.
+/// The active aggregated servers and their discovery data.
 #[derive(Default)]
 pub(in crate::http) struct AggregatedServers(Vec<(Arc<Registration>, DiscoveryCache)>);
 
@@ -35,7 +35,7 @@ impl Aggregator {
 }
 
 impl AggregatedServers {
-    /// Adds them to a list of APIGroups.
+    /// Merges the servers into a list of APIGroups.
     pub(in crate::http) fn among_groups(&self, mut groups: Vec<Value>) -> Vec<Value> {
         self.merge(&mut groups, "/name", |server, _| {
             let name = format!("{}/{}", server.group, server.version);
@@ -50,7 +50,7 @@ impl AggregatedServers {
         groups
     }
 
-    /// Adds them to an APIGroupDiscoveryList.
+    /// Merges the servers into an APIGroupDiscoveryList.
     pub(in crate::http) fn among_resources(&self, mut list: Value) -> Value {
         let Some(groups) = list["items"].as_array_mut() else { return list };
         self.merge(groups, "/metadata/name", |server, catalogue| {
@@ -64,12 +64,12 @@ impl AggregatedServers {
         list
     }
 
-    /// `apis/GROUP/VERSION` of each, and whether it has a document there.
+    /// Returns each server's `apis/GROUP/VERSION` path and whether it has an OpenAPI document.
     pub(in crate::http) fn documents(&self) -> impl Iterator<Item = (String, bool)> {
         self.0.iter().map(|(server, it)| (server.path(), server.is_available && it.has_document))
     }
 
-    /// `name` is where groups have theirs; `entries` gives a server's group without versions, and its version.
+    /// `name` points to a group's name field. `entries` returns a server's group (without versions) and its version.
     fn merge(
         &self,
         groups: &mut Vec<Value>,
@@ -117,7 +117,7 @@ fn text(value: Option<&Value>) -> &str {
     value.and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The priorities of what is served here.
+/// Returns the priorities of a locally served group.
 fn local(group: &str) -> (i64, i64) {
     if kinds::served().iter().any(|it| it.kind.group == group) { BUILT_IN } else { CUSTOM }
 }

@@ -1,4 +1,4 @@
-//! What a server has, as it said when it was last asked.
+//! Cached discovery data of an aggregated API server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,17 +11,16 @@ use super::proxy::PATIENCE;
 use super::{Aggregator, Registration};
 use crate::authentication::{MASTERS, User};
 
-/// See the module.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DiscoveryCache {
     rows: Arc<[ApiResource]>,
-    /// Whether it has an OpenAPI document of version 3.
+    /// Whether the server has an OpenAPI v3 document.
     pub(super) has_document: bool,
-    /// Whether it answered when it was last asked.
+    /// Whether the last probe succeeded.
     pub(super) is_fresh: bool,
 }
 
-/// A resource or a part of one, in the list that every server gives of a group-version.
+/// A resource or subresource in an APIResourceList.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct ApiResource {
@@ -46,17 +45,17 @@ struct Documents {
     paths: BTreeMap<String, IgnoredAny>,
 }
 
-/// As whom Kubernetes asks: servers let that group in without asking back.
+/// The user that Kubernetes uses for discovery. Servers allow its group without a SubjectAccessReview.
 fn user() -> User {
     User::authenticated("system:kube-aggregator", [MASTERS.to_owned()])
 }
 
 impl Aggregator {
-    /// Asks a server what it has.
+    /// Fetches a server's discovery data.
     pub(super) async fn list(&self, server: &Registration) -> Result<DiscoveryCache, String> {
         let list: List =
             match self.get(server, &user(), &format!("/{}", server.path()), PATIENCE).await {
-                // It serves all the same, and clients ask it themselves what it has.
+                // The server is still available, and clients query its discovery directly.
                 Err(why) if why == super::proxy::TOO_LARGE => return Ok(DiscoveryCache::default()),
                 list => list?,
             };
@@ -71,12 +70,12 @@ impl Aggregator {
 }
 
 impl DiscoveryCache {
-    /// Its resources as aggregated discovery has them: each with its parts.
+    /// Returns the resources and their subresources in aggregated discovery format.
     pub(super) fn resources(&self, server: &Registration) -> Vec<Value> {
         let mut all = BTreeMap::new();
         for row in self.rows.iter() {
             let (name, part) = row.name.split_once('/').unwrap_or((&row.name, ""));
-            // Metrics are parts of resources that are not listed themselves.
+            // Metrics are subresources whose parent resources are not listed.
             let resource = all.entry(name).or_insert_with(|| {
                 let scope = if row.namespaced { "Namespaced" } else { "Cluster" };
                 let kind = json!({"group": "", "version": "", "kind": ""});

@@ -1,7 +1,7 @@
-//! Looking after each registered server, in a task of its own: one that hangs holds up no other.
+//! APIService availability controller. Each aggregated server has its own task, so a hanging server blocks no others.
 //!
-//! A server is asked when its registration or its pods are others, and every half minute. Every voter keeps what it has heard for its
-//! own discovery; the one that leads writes it down.
+//! A server is probed when its registration or pods change, and every 30 seconds. Every voter caches the result for discovery, and the
+//! leader writes it to the APIService.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +21,16 @@ use crate::authentication::User;
 use crate::step_executor;
 use crate::webhook_client::{ServerLocation, WebhookTarget};
 
-/// Between two questions to a server that answers; Kubernetes asks as often.
+/// Probe interval for a healthy server, as in Kubernetes.
 const PAUSE: Duration = Duration::from_secs(30);
-/// To one that does not. A new one is often ready before it has read whom to believe.
+/// Probe interval for a failing server. A new server is often ready before it has loaded its authentication config.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
-/// One lost connection, or one bad pod among several, does not take a server away from everybody.
+/// Attempts per probe, so that one lost connection or bad pod does not mark the server unavailable.
 const ATTEMPTS: usize = 3;
 
-/// What has come of the last question.
+/// The result of the last probe.
 struct Check {
-    /// Who was asked, whether anybody would do, and which pods there were.
+    /// The probe's inputs: target, whether TLS verification was skipped, and pod addresses.
     grounds: (WebhookTarget, bool, Vec<String>),
     verdict: Availability,
     next: Instant,
@@ -46,7 +46,7 @@ impl Aggregator {
         }
     }
 
-    /// Begins and ends those tasks; gives the revision by which it has.
+    /// Starts and stops per-server tasks. Returns the revision that they reflect.
     fn staff(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
@@ -101,7 +101,7 @@ impl Aggregator {
         }
     }
 
-    /// Whether a server is available, and when to look again.
+    /// Returns a server's availability and the time of the next check.
     async fn judge(
         &self,
         server: &Registration,
@@ -128,7 +128,7 @@ impl Aggregator {
         (check.verdict.clone(), check.next)
     }
 
-    /// Asks a server what it has, and keeps that.
+    /// Fetches and caches a server's discovery data.
     async fn check(&self, server: &Registration) -> Availability {
         let mut why = String::new();
         for _ in 0..ATTEMPTS {
@@ -145,15 +145,17 @@ impl Aggregator {
         ("FailedDiscoveryCheck", format!("failing or missing response from /{path}: {why}"))
     }
 
-    /// What it had is still told, as stale.
+    /// Marks the server's discovery data as stale. It is still served.
     fn doubt(&self, server: &Registration) {
         self.catalogues().entry(server.name.clone()).or_default().is_fresh = false;
     }
 
-    /// Whether it is done.
+    /// Executes a step and returns whether it succeeded.
     async fn write(&self, step: Step) -> bool {
         let made = step_executor::make(&self.pipeline, &User::system("aggregator"), step).await;
-        made.inspect_err(|status| tracing::debug!(message = status.message, "cannot write yet"))
-            .is_ok()
+        made.inspect_err(|status| {
+            tracing::debug!(message = status.message, "cannot update the APIService status yet")
+        })
+        .is_ok()
     }
 }

@@ -1,4 +1,4 @@
-//! Who asks, as headers say it to a server that believes the front proxy.
+//! Front-proxy identity headers (`X-Remote-*`) for request header authentication at aggregated servers.
 
 use std::fmt::Write as _;
 
@@ -12,20 +12,20 @@ pub(super) const UID: &str = "X-Remote-Uid";
 pub(super) const GROUP: &str = "X-Remote-Group";
 pub(super) const EXTRA: &str = "X-Remote-Extra-";
 
-/// Makes headers name this user, and take back whatever they said of one.
+/// Replaces any existing identity headers with this user's.
 pub(super) fn name(headers: &mut HeaderMap, user: &User) -> Result<(), Status> {
     let claims = headers.keys().filter(|name| name.as_str().starts_with("x-remote-"));
     for name in claims.cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
     let mut add = |name: &str, value: &str| {
-        // Spaces around a value are lost on the way, and " admin" is not "admin".
+        // HTTP strips whitespace around values, which would turn " admin" into "admin".
         let line = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
         let line = line.filter(|_| value.trim_ascii() == value);
         let added = line.and_then(|(name, value)| headers.try_append(name, value).ok());
-        added
-            .map(drop)
-            .ok_or_else(|| Status::bad_request(format!("{value:?} cannot stand in {name}")))
+        added.map(drop).ok_or_else(|| {
+            Status::bad_request(format!("{value:?} is not a valid value for the header {name}"))
+        })
     };
     add(USER, &user.name)?;
     user.uid.iter().try_for_each(|uid| add(UID, uid))?;
@@ -37,14 +37,14 @@ pub(super) fn name(headers: &mut HeaderMap, user: &User) -> Result<(), Status> {
     Ok(())
 }
 
-/// A text as it can stand in the name of a header, in a path and in a query.
+/// Percent-encodes text for a header name, path or query.
 pub(super) fn escaped(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
             escaped.push(byte.into());
         } else {
-            // A text takes whatever is written.
+            // Writing to a string cannot fail.
             let _ = write!(escaped, "%{byte:02X}");
         }
     }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_would_arrive_as_another_is_not_sent() {
+    fn name_that_headers_would_alter_is_rejected() {
         for (user, is_sent) in [("jörg", true), (" admin", false), ("a\r\nb: c", false)] {
             let named = name(&mut HeaderMap::new(), &User::authenticated(user, []));
             assert_eq!(named.is_ok(), is_sent, "{user:?}");

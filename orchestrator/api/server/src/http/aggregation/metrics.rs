@@ -1,7 +1,7 @@
-//! Metrics for autoscalers, of the servers of `custom.metrics.k8s.io` and `external.metrics.k8s.io`.
+//! Client of `custom.metrics.k8s.io` and `external.metrics.k8s.io` for the HorizontalPodAutoscaler (HPA).
 //!
-//! Tenants write what is asked, and it is asked with the rights of a controller: so it is always of the autoscaler's namespace, and no
-//! name becomes more than one part of the path.
+//! Tenants write the queries, which run with controller privileges. Queries are therefore confined to the autoscaler's namespace, and each
+//! name stays within one path segment.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use super::Aggregator;
 use super::identity::escaped;
 use crate::scaling;
 
-/// Groups, and the versions of them that are understood, the better first.
+/// API groups and their supported versions, preferred first.
 const CUSTOM: (&str, &[&str]) = ("custom.metrics.k8s.io", &["v1beta2", "v1beta1"]);
 const EXTERNAL: (&str, &[&str]) = ("external.metrics.k8s.io", &["v1beta1"]);
 
-/// For an answer, with the wait for a turn: less than the ten seconds of a round.
+/// Query timeout, including queueing. Shorter than the autoscaler's ten-second sync period.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// What all versions of both groups have in common.
+/// Response fields common to all versions of both groups.
 #[derive(Deserialize)]
 struct Values {
     items: Option<Vec<Item>>,
@@ -44,10 +44,10 @@ struct DescribedObject {
 }
 
 impl Aggregator {
-    /// The values of a metric in a namespace, within seconds.
+    /// Fetches a metric's values in a namespace, with a timeout.
     ///
     /// # Errors
-    /// A sentence for the autoscaler's condition.
+    /// Returns a message for the autoscaler's condition.
     pub async fn read_metric(&self, namespace: &str, question: &MetricQuery) -> MetricResult {
         let (group, versions) = match question.about {
             MetricSubject::External => EXTERNAL,
@@ -66,7 +66,7 @@ impl Aggregator {
         values.items.unwrap_or_default().into_iter().map(reading).collect()
     }
 
-    /// What stands behind the namespace.
+    /// Builds the part of the URL after the namespace.
     fn rest(&self, MetricQuery { metric, series, about }: &MetricQuery) -> Result<String, String> {
         let (metric, series) = (segment(metric)?, escaped(series));
         let of = match about {
@@ -77,7 +77,7 @@ impl Aggregator {
                     "pods/*/{metric}?labelSelector={pods}&metricLabelSelector={series}"
                 ));
             }
-            // Its own, whichever is named.
+            // Always use the autoscaler's own namespace, whatever name is given.
             MetricSubject::Object(named) if named.group.is_empty() && named.kind == "Namespace" => {
                 "metrics".to_owned()
             }
@@ -102,6 +102,6 @@ fn reading(item: Item) -> Result<MetricSample, String> {
         Value::String(text) => Quantity::parse(text),
         other => Quantity::parse(&other.to_string()),
     };
-    let value = value.map_err(|_| "a value is no quantity")?;
+    let value = value.map_err(|_| "a metric value is not a valid quantity")?;
     Ok(MetricSample { of: item.described_object.name, value_milli: value.milli_value() })
 }

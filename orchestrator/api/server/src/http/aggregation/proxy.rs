@@ -1,4 +1,4 @@
-//! Requests on their way to a registered server: those of clients, and this server's own.
+//! Proxy to aggregated API servers, for client requests and this server's own.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,24 +26,24 @@ use crate::webhook_client::{CallError, CallLimits, ServerLocation, TlsOptions, W
 
 use super::{Aggregator, Registration, ambiguity, identity};
 
-/// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
-/// keeps its own.
+/// Connection limits; each proxied request uses one. Together with webhook connections they stay below a machine's per-peer limit, leaving
+/// some for the store.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 56, each: 40 };
-/// More for discovery and OpenAPI, which everybody may ask for, and for administrators.
+/// Separate pools for discovery and OpenAPI, which any user may request, and for administrators.
 const OF_DOCUMENTS: QuotaLimits = QuotaLimits { all: 16, each: 8 };
 const OF_ADMINISTRATORS: QuotaLimits = QuotaLimits { all: 24, each: 16 };
-/// What is said of an answer that this server does not read.
-pub(super) const TOO_LARGE: &str = "the answer is too large";
-/// For a connection, and for a server to say what it has; Kubernetes has as much.
+/// Error message for an oversized response.
+pub(super) const TOO_LARGE: &str = "the response is too large";
+/// Timeout for connecting and for discovery, as in Kubernetes.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// Until any other answer begins; Kubernetes waits as long. One that has begun may go on for ever.
+/// Timeout for the headers of other responses, as in Kubernetes. The body has no timeout.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-/// Of an answer that this server reads itself: a metric of some thousand pods, or a catalogue of ten thousand metrics.
+/// Size limit for responses that this server parses: a metric for thousands of pods, or a list of ten thousand metrics.
 const ANSWER_BYTES: usize = 2 << 20;
-/// Of what is wrong with an answer: it may quote the answer, and gets into conditions.
+/// Length limit for error messages, which may quote the response and end up in conditions.
 const COMPLAINT_CHARS: usize = 300;
 
-/// Places of requests that are passed on, by their users. Nobody takes those of another class.
+/// Per-user connection slots for proxied requests. Each class has its own pool.
 pub(super) struct Connections {
     usual: Quota<String>,
     of_documents: Quota<String>,
@@ -98,7 +98,7 @@ impl Server {
         let late = |_| Status::timeout(format!("the APIService {} does not answer", server.name));
         let reply = timeout(limit, passed).await.map_err(late)??;
         if reply.status().is_redirection() && reply.headers().contains_key(LOCATION) {
-            // Clients would follow it, with what proves who they are.
+            // Clients would follow the redirect and send their credentials.
             return Err(exchange::unreachable("it answers with a redirection"));
         }
         Ok(reply)
@@ -120,7 +120,7 @@ impl Aggregator {
         self.pipeline.authorize(context.user, verb, subject).await
     }
 
-    /// TLS with a pod of the server, for one request.
+    /// Opens a TLS connection to one of the server's pods for a single request.
     async fn connect(
         &self,
         server: &Registration,
@@ -147,7 +147,7 @@ impl Aggregator {
         })
     }
 
-    /// What a server answers to a GET of a user in so much time; the error is a sentence.
+    /// Sends a GET as `user` with a timeout and decodes the response. Errors are human-readable messages.
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         server: &Registration,
@@ -169,12 +169,12 @@ impl Aggregator {
             return Err(TOO_LARGE.to_owned());
         }
         serde_json::from_slice(&body).map_err(|error| {
-            format!("the answer cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
+            format!("the response cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
         })
     }
 }
 
-/// What went wrong, without the words that are for webhooks.
+/// Formats a call error without the webhook-specific prefix.
 fn complaint(error: CallError) -> String {
     match error {
         CallError::Unreachable(why) => why,
@@ -184,7 +184,7 @@ fn complaint(error: CallError) -> String {
     }
 }
 
-/// What a server says, on a connection that has its place for as long as this is read.
+/// A response reader that holds its connection slot until dropped.
 struct PermitReader {
     reader: Reader,
     _place: QuotaPermit<String>,

@@ -1,4 +1,4 @@
-//! What an APIService says that names a Service.
+//! Parsed form of a Service-backed APIService.
 
 use podium_store::Record;
 use podium_types::kinds::apiregistration::api_service::{availability, is_reserved};
@@ -7,7 +7,6 @@ use serde_json::Value;
 
 use crate::webhook_client::WebhookTarget;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::http) struct Registration {
     pub(super) name: String,
@@ -18,12 +17,12 @@ pub(in crate::http) struct Registration {
     pub(super) callee: WebhookTarget,
     /// `insecureSkipTLSVerify`
     pub(super) trusts_anybody: bool,
-    /// As the leader has last said.
+    /// The Available condition, as last written by the leader.
     pub(super) is_available: bool,
 }
 
 impl Registration {
-    /// `None` for one that is local; and for one that was made before this version of Podium served its group.
+    /// Returns `None` for a local APIService, and for one whose group has since become built in.
     pub(super) fn read(record: &Record) -> Option<Self> {
         let object: Value = serde_json::from_slice(&record.value).ok()?;
         let spec = object.get("spec").filter(|spec| spec["service"].is_object())?;

@@ -1,4 +1,5 @@
-//! Who gets a pass ([`crate::authentication::dashboard_session`]), which requests it is good for, and how their answers end with it.
+//! Dashboard session endpoint ([`crate::authentication::dashboard_session`]). Issues session tokens, restricts their requests, and closes
+//! their streams on expiry.
 
 use std::time::Duration;
 
@@ -23,12 +24,12 @@ use crate::status::Status;
 
 use super::Requester;
 
-/// `POST`, with `seconds` in the query or without.
+/// Accepts `POST` with an optional `seconds` query parameter.
 pub(super) const PATH: &str = "/page/pass";
 
 impl Server {
-    /// It gives nobody more than they have, so no role is asked. But it would outlive the token, or the right to be another, that it was
-    /// given for: so it is for certificates alone.
+    /// Issues a session token. It adds no permissions, so RBAC is not consulted. It requires a client certificate, because it could outlive
+    /// a bearer token or an impersonation permission.
     pub(super) fn give_pass(
         &self,
         request: &Request<Incoming>,
@@ -42,18 +43,21 @@ impl Server {
         }
         if !is_certified || user.is_cluster() || impersonates(request.headers()) {
             return Err(Status::not_allowed(
-                "a pass is given for a user's own certificate; who has a token signs in to the page with that",
+                "a dashboard session requires the user's own certificate; with a bearer token, log in to the \
+                 dashboard using that token",
             ));
         }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let seconds = query.number("seconds")?.unwrap_or(dashboard_session::DEFAULT_SECONDS);
         if !(1..=dashboard_session::SECONDS_MAX).contains(&seconds) {
             let most = dashboard_session::SECONDS_MAX;
-            return Err(Status::bad_request(format!("seconds: a pass lasts from 1 to {most}")));
+            return Err(Status::bad_request(format!(
+                "seconds: the session lifetime must be from 1 to {most}"
+            )));
         }
         let keys = self.pipeline.token_keys().ok_or_else(|| {
             Status::service_unavailable(
-                "this cluster gives no tokens until all its nodes know them",
+                "this cluster cannot issue tokens until all its nodes support them",
             )
         })?;
         let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
@@ -67,7 +71,7 @@ impl Server {
         Ok(given)
     }
 
-    /// Whether a pass is good for a request. A WebSocket would go on behind its answer, where nothing ends it.
+    /// Returns true if a session token may make this request. WebSockets are excluded because nothing would close them on expiry.
     pub(super) fn is_for_a_pass(&self, request: &Request<Incoming>) -> bool {
         if impersonates(request.headers()) || request.headers().contains_key(UPGRADE) {
             return false;
@@ -81,13 +85,13 @@ impl Server {
                 let part = path.subresource.as_ref().map_or("", |part| part.name);
                 method == Method::GET && dashboard_session::reads(&path.resource.names, part)
             }
-            // Which kinds there are.
+            // Discovery.
             Route::GroupVersion(..) => method == Method::GET,
             _ => false,
         }
     }
 
-    /// An answer that goes on, until the second at which a pass ends, or until its person is removed.
+    /// Closes a streaming response when the session expires or its Person is deleted.
     pub(super) fn while_pass_counts(&self, reply: Reply, user: &User, end: i64) -> Reply {
         if reply.body().size_hint().exact().is_some() {
             return reply;

@@ -1,7 +1,7 @@
-//! Whether a connection is still good for something: its requests, and answers that the client does not take.
+//! Idle and write-stall timeouts for connections.
 //!
-//! A connection is over when nobody has asked anything for a while (also if a head is coming in byte by byte), and when an answer
-//! waits for its client for too long: what is being told would otherwise be kept in memory for as long as the client likes.
+//! A connection is idle while it has no request, including while headers trickle in (Slowloris). It is stalled when the client stops
+//! reading a response, which would otherwise stay in memory indefinitely.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,16 +21,16 @@ use crate::http::response::Body;
 use super::clients::MemoryPermit;
 use super::limits::UNSENT_BYTES;
 
-/// Why a connection is closed.
+/// The reason for closing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseReason {
-    /// Nothing was asked.
+    /// No request arrived in time.
     Idle,
-    /// An answer was not taken.
+    /// The client stopped reading a response.
     Stalled,
 }
 
-/// See the module.
+/// Tracks a connection's requests for timeouts.
 pub(super) struct Activity {
     idle: Mutex<Duration>,
     stall: Duration,
@@ -41,11 +41,11 @@ struct State {
     /// When the last request ended, or the connection began.
     quiet_since: Instant,
     begun: u64,
-    /// The requests under way; since when the client has a piece of the answer to take.
+    /// In-flight requests, each with the time since which a response chunk has been unread.
     requests: BTreeMap<u64, Option<Instant>>,
 }
 
-/// A request, until its answer has ended.
+/// Guard for an in-flight request, held until its response completes.
 pub(super) struct InFlightRequest {
     activity: Arc<Activity>,
     number: u64,
@@ -57,12 +57,12 @@ impl Activity {
         Arc::new(Self { idle: Mutex::new(idle), stall, state: Mutex::new(state) })
     }
 
-    /// Lets the connection be idle for so long from now on.
+    /// Sets the idle timeout.
     pub(super) fn allow(&self, idle: Duration) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
     }
 
-    /// How many requests are under way.
+    /// Returns the number of in-flight requests.
     pub(super) fn under_way(&self) -> usize {
         self.lock().requests.len()
     }
@@ -75,7 +75,7 @@ impl Activity {
         InFlightRequest { activity: Arc::clone(self), number }
     }
 
-    /// Returns when the connection is good for nothing any more.
+    /// Completes when the connection is idle or stalled for too long.
     pub(super) async fn over(&self) -> CloseReason {
         loop {
             let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,7 +93,7 @@ impl Activity {
 }
 
 impl State {
-    /// Whether it is over; if not, before when it cannot be.
+    /// Returns the earliest possible timeout, or the timeout that has expired as an error.
     fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, CloseReason> {
         if self.requests.is_empty() {
             let end = self.quiet_since.saturating_add(idle);
@@ -120,10 +120,10 @@ impl Drop for InFlightRequest {
     }
 }
 
-/// The body of an answer, handed out in pieces of bounded size. It keeps what its request has taken until it ends.
+/// A response body, split into bounded chunks. Holds the request's resources until it completes.
 pub(super) struct ResponseBody {
     body: Body,
-    /// Of the last piece that was made.
+    /// Unsent remainder of the last frame.
     rest: Bytes,
     under_way: InFlightRequest,
     _memory: Option<MemoryPermit>,
@@ -138,7 +138,7 @@ impl ResponseBody {
         Self { body, rest: Bytes::new(), under_way, _memory: memory }
     }
 
-    /// The next piece. It is a copy if there is more, so that the last one does not keep the whole.
+    /// Returns the next chunk. All but the last are copied, so that they do not pin the entire buffer.
     fn piece(&mut self) -> Bytes {
         if self.rest.len() <= UNSENT_BYTES {
             return std::mem::take(&mut self.rest);
@@ -156,7 +156,7 @@ impl hyper::body::Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
-        // Who asks for more has taken what there was.
+        // Being polled means that the previous chunk was consumed.
         this.under_way.waits_since(None);
         while this.rest.is_empty() {
             // The status is already sent, so a panic can only break off the response.
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_without_requests_is_over_and_one_with_them_is_not() {
+    fn idle_timeout_applies_only_without_requests() {
         let activity = Activity::new(IDLE, STALL);
         assert_eq!(
             (look(&activity, IDLE / 2), look(&activity, IDLE)),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_not_taken_ends_the_connection() {
+    async fn unread_response_closes_the_connection() {
         let activity = Activity::new(IDLE, STALL);
         let _quick = activity.begin();
         let mut slow = answer(&activity, vec![vec![1; 9], vec![2; 9]]);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_arrives_whole_in_small_pieces() {
+    async fn response_arrives_intact_in_small_chunks() {
         let activity = Activity::new(IDLE, STALL);
         let whole: Vec<u8> = (0..UNSENT_BYTES * 3 + 5).map(|at| at as u8).collect();
         let mut body = answer(&activity, vec![Vec::new(), whole.clone(), vec![7]]);

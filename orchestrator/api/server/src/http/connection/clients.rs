@@ -1,10 +1,10 @@
-//! Who is connected, and what they have taken.
+//! Connection slots and memory accounting per client class.
 //!
 //! ```text
-//!  a connection ──► arrive ── TLS, a certificate ──► identify ──► Client ──► take, for each request
-//!                     │                                 │              ▲
-//!                     └─ may have to make room          │              └── known, place ── a token (`guest`)
-//!                                                       └─ has its class's own places from here, if it is known
+//!  connection ──► arrive ── TLS, certificate ──► identify ──► Client ──► take, for each request
+//!                   │                               │            ▲
+//!                   └─ may be evicted               │            └── bearer token
+//!                                                   └─ if authenticated, moves to a slot of its class
 //! ```
 
 use std::convert::Infallible;
@@ -18,14 +18,13 @@ use crate::authentication::{MASTERS, User, dashboard_session};
 
 use super::limits::{ClientLimits, Limits, REQUEST_BYTES};
 
-/// Memory that a request has taken.
+/// A request's memory reservation.
 pub(in crate::http) type MemoryPermit = QuotaPermit<String>;
 type Closer = oneshot::Sender<Infallible>;
 
-/// See the module.
 pub(in crate::http) struct Clients {
     pub(in crate::http) limits: Limits,
-    /// The memory of watches that have nothing to tell.
+    /// Memory pool for idle watches.
     pub(in crate::http) watches: Quota<String>,
     strangers: UnauthenticatedPool<Closer>,
     strangers_memory: Quota<String>,
@@ -41,30 +40,30 @@ struct Class {
     memory: Quota<String>,
 }
 
-/// A connection of somebody who has proven nothing.
+/// An unauthenticated connection.
 pub(super) struct PendingConnection {
     pub(super) address: IpAddr,
     place: ConnectionSlot<Closer>,
     displaced: oneshot::Receiver<Infallible>,
 }
 
-/// Who is on the other end of a connection.
+/// The client of a connection.
 pub(super) struct Client {
     pub(super) user: User,
     pub(super) allowance: ClientLimits,
     memory: Quota<String>,
-    /// By what its memory is counted.
+    /// The key for memory accounting.
     name: String,
 }
 
-/// What has to live as long as the connection's socket.
+/// The connection slot, held for the lifetime of the socket.
 #[expect(dead_code, reason = "held, not read")]
 pub(super) enum ConnectionPermit {
     Stranger(ConnectionSlot<Closer>),
     Known(QuotaPermit<String>),
 }
 
-/// Tells when a connection has to make room for others; never for one that is known.
+/// Signals that an unauthenticated connection is evicted. Never fires for authenticated ones.
 pub(super) struct EvictionSignal(Option<oneshot::Receiver<Infallible>>);
 
 impl Class {
@@ -89,13 +88,13 @@ impl Clients {
         }
     }
 
-    /// Lets a connection in whose other end is unknown.
+    /// Admits an unauthenticated connection.
     pub(super) fn arrive(&self, address: IpAddr) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
         PendingConnection { address, place: self.strangers.enter(address, closer), displaced }
     }
 
-    /// The same connection when its user is known; `None` if the user's class, or the user, has too many.
+    /// Assigns a connection to its user. Returns `None` if the user or class is at its connection limit.
     pub(super) fn identify(
         &self,
         arrival: PendingConnection,
@@ -116,24 +115,24 @@ impl Clients {
         Some((client, ConnectionPermit::Known(place), EvictionSignal(None)))
     }
 
-    /// Somebody who has proven who they are, however that was; `None` for a stranger.
+    /// Returns the client for an authenticated user, or `None` for an anonymous one.
     pub(super) fn known(&self, user: User) -> Option<Client> {
         let class = self.class(&user)?;
         let (allowance, memory, name) = (class.allowance, class.memory.clone(), user.name.clone());
         Some(Client { user, allowance, memory, name })
     }
 
-    /// A place for a connection of somebody who is known; `None` if they, or their class, have too many.
+    /// Takes a connection slot for an authenticated client. Returns `None` if the user or class is at its limit.
     pub(super) fn place(&self, client: &Client) -> Option<QuotaPermit<String>> {
         self.class(&client.user)?.connections.take(client.name.clone(), 1)
     }
 
-    /// Closes a stranger's connection, as there are no descriptors; `false` if there is none.
+    /// Closes an unauthenticated connection to free a file descriptor. Returns false if there is none.
     pub(super) fn close_stranger(&self) -> bool {
         self.strangers.close_one()
     }
 
-    /// What all strangers' requests have taken.
+    /// Returns the total memory held by unauthenticated requests.
     pub(in crate::http) fn strangers_memory_bytes(&self) -> usize {
         self.strangers_memory.taken()
     }
@@ -142,7 +141,7 @@ impl Clients {
         if user.is_anonymous() {
             None
         } else if dashboard_session::end(user).is_some() {
-            // A link may get into other hands, and shall not take the places of administrators.
+            // A dashboard link can leak, so it must not use administrators' slots.
             Some(&self.people)
         } else if user.is_in(MASTERS) {
             Some(&self.administrators)
@@ -157,19 +156,19 @@ impl Clients {
 }
 
 impl PendingConnection {
-    /// Returns when the connection has to make room.
+    /// Completes when the connection is evicted.
     pub(super) async fn displaced(&mut self) {
-        // Nothing is ever sent.
+        // Eviction is signalled by dropping the sender.
         let _ = (&mut self.displaced).await;
     }
 }
 
 impl EvictionSignal {
-    /// Returns when the connection has to make room.
+    /// Completes when the connection is evicted.
     pub(super) async fn wait(&mut self) {
         match &mut self.0 {
             Some(displaced) => {
-                // Nothing is ever sent.
+                // Eviction is signalled by dropping the sender.
                 let _ = displaced.await;
                 self.0 = None;
             }
@@ -179,7 +178,7 @@ impl EvictionSignal {
 }
 
 impl Client {
-    /// What a new request takes; `None` if this client, or its class, has too much under way.
+    /// Reserves memory for a new request. Returns `None` if the client or class is at its limit.
     pub(super) fn take(&self) -> Option<MemoryPermit> {
         self.memory.take(self.name.clone(), REQUEST_BYTES)
     }
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn members_get_in_while_strangers_and_users_hold_everything() {
+    fn members_connect_when_other_classes_are_full() {
         let clients = Clients::new(Limits::default());
         let strangers: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
         let mut held = Vec::new();
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_take_all_their_places_keep_no_person_out() {
+    fn pods_cannot_exhaust_the_slots_of_human_users() {
         let clients = Clients::new(Limits::default());
         let enter = |name: String, group: &str| {
             clients.place(&clients.known(User::authenticated(name, [group.to_owned()]))?)
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_share_what_is_theirs() {
+    fn unauthenticated_clients_share_one_budget() {
         let clients = Clients::new(Limits::default());
         let client = |host| {
             let entered = clients.identify(clients.arrive(address(host)), User::anonymous());

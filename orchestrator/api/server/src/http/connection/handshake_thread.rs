@@ -1,8 +1,8 @@
-//! What strangers cost is done aside, on one thread of its own: handshakes and tokens above all, and the answers to those who stay strangers.
+//! Dedicated thread for unauthenticated clients: TLS handshakes, token verification and anonymous requests.
 //!
-//! A handshake takes the processor longer than most requests. However many there are in a second, members' requests do not wait
-//! behind them, and strangers never take more than one processor. Among themselves they take turns, and how many are in the line is
-//! bounded (`clients`), so a member that comes has soon proven itself.
+//! A handshake costs more CPU than most requests. With this thread, authenticated requests never queue behind handshakes, and
+//! unauthenticated clients use at most one CPU. They share it fairly and their number is bounded (`clients`), so a legitimate client
+//! authenticates quickly.
 
 use std::future::pending;
 use std::io;
@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The thread; it ends with this. `None` if there could not be one.
+/// The dedicated runtime, stopped on drop. `None` if it could not be started.
 pub(super) struct HandshakeThread(Option<Runtime>);
 
 impl HandshakeThread {
@@ -21,8 +21,7 @@ impl HandshakeThread {
         let mut builder = Builder::new_multi_thread();
         // Sockets stay with the runtime that has accepted them.
         let built = builder.worker_threads(1).thread_name("strangers").enable_time().build();
-        let complain =
-            |error: &io::Error| tracing::warn!(%error, "strangers share the others' threads");
+        let complain = |error: &io::Error| tracing::warn!(%error, "cannot start the thread for unauthenticated clients; using the shared threads");
         Self(built.inspect_err(complain).ok())
     }
 
@@ -34,13 +33,13 @@ impl HandshakeThread {
 impl Drop for HandshakeThread {
     fn drop(&mut self) {
         if let Some(own) = self.0.take() {
-            // Waiting for it is not allowed where this is dropped.
+            // Blocking is not allowed in the async context that drops this.
             own.shutdown_background();
         }
     }
 }
 
-/// Serves a connection there until it has proven something, and here from then on.
+/// Serves a connection on `thread` until it authenticates, then on the current runtime.
 pub(super) async fn serve(
     thread: &Handle,
     connection: impl Future<Output = ()> + Send + 'static,
@@ -49,7 +48,7 @@ pub(super) async fn serve(
     let beginning = async move {
         let known = async {
             if proven.wait_for(|proven| *proven).await.is_err() {
-                // It ends by itself.
+                // The connection is closing anyway.
                 pending::<()>().await;
             }
         };
@@ -63,10 +62,10 @@ pub(super) async fn serve(
     }
 }
 
-/// Begins the requests of an HTTP/2 connection, each a task of its own: with the connection, until it has proven something.
+/// Executor for HTTP/2 request tasks. They run on the connection's runtime until it authenticates.
 #[derive(Clone)]
 pub(super) struct RequestExecutor {
-    /// Where everybody is served who is known.
+    /// The runtime for authenticated clients.
     pub(super) home: Handle,
     pub(super) proven: watch::Receiver<bool>,
 }
@@ -78,7 +77,7 @@ impl<Work: Future<Output = ()> + Send + 'static> Executor<Work> for RequestExecu
     }
 }
 
-/// Does some work there, and ends it when nobody waits for it any more; `None` if it had to end before.
+/// Runs `work` on `thread` and cancels it if the caller is dropped. Returns `None` if it was aborted.
 pub(super) async fn run<Done: Send + 'static>(
     thread: &Handle,
     work: impl Future<Output = Done> + Send + 'static,

@@ -1,13 +1,13 @@
 //! The identity of a connection: caches the results of [`crate::authentication`] and applies the user's connection limits.
 //!
 //! ```text
-//!  no certificate: a stranger ── a request with a good token ──► the place, the time and the threads of its user
-//!                      └──────── a bad one, or none ───────────► a stranger's answer
+//!  no certificate ── request with a valid token ──► the user's slot, timeouts and threads
+//!         └───────── invalid token, or none ──────► handled as unauthenticated
 //! ```
 //!
-//! Client libraries in pods have nothing but a token, and show it with each request. So a connection is a stranger's until the first of
-//! them, and its user's from then on. A token is looked at before anything is kept of its request, on the strangers' thread, and costs
-//! less than the handshake before it: so strangers draw no more out of a server by bad tokens than they do without.
+//! In-cluster clients have only a bearer token and send it with each request, so their connection is unauthenticated until the first one.
+//! The token is verified on the thread for unauthenticated clients before the request is buffered. That costs less than the TLS handshake,
+//! so invalid tokens give no extra denial-of-service leverage.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,27 +28,27 @@ use crate::status::Status;
 use super::activity::Activity;
 use super::clients::{Client, ConnectionPermit, EvictionSignal};
 
-/// One connection's client.
+/// Authentication state of one connection.
 pub(in crate::http) struct Authenticator {
-    /// By the certificate; a stranger without.
+    /// The client identified by the certificate; anonymous without one.
     client: Arc<Client>,
     activity: Arc<Activity>,
-    /// The socket has it, and may outlive this.
+    /// Owned by the socket, which may outlive this struct.
     held: Weak<Mutex<ConnectionGuards>>,
     proven: watch::Sender<bool>,
-    /// It has become known by a request for which nothing was done yet.
+    /// Set when a request that has not been processed yet authenticated the connection.
     is_fresh: AtomicBool,
-    /// The last good token: clients show the same again and again.
+    /// The last valid service account token. Clients resend the same one.
     shown: Mutex<Option<Arc<PresentedToken>>>,
-    /// The same of an identity provider.
+    /// The last valid OIDC token.
     passed: Mutex<Option<Passed>>,
 }
 
-/// What ends with a connection's socket.
+/// Resources released when the socket closes.
 #[allow(dead_code, reason = "held, not read")]
 pub(super) struct ConnectionGuards {
     place: ConnectionPermit,
-    /// Of the request by which it has become a stream.
+    /// Audit context of the request that upgraded the connection.
     witness: Option<Box<AuditContext>>,
 }
 
@@ -61,27 +61,26 @@ impl From<ConnectionPermit> for ConnectionGuards {
 /// A token that the cluster has signed.
 pub(super) struct PresentedToken {
     text: String,
-    /// By which it was opened; others may know it no more.
+    /// The key set that verified the token. A newer set may reject it.
     keys: Arc<Keys>,
     claims: Claims,
     client: Arc<Client>,
 }
 
-/// A token of a provider that has counted.
+/// A validated OIDC token.
 struct Passed {
     text: String,
     pass: VerifiedToken,
     client: Arc<Client>,
 }
 
-/// Who has sent a request.
+/// The result of authenticating a request.
 pub(super) enum AuthenticationResult {
-    /// Somebody who is known, or a stranger who says nothing else; an error if the token is good for nothing, or if its user has too
-    /// much already.
+    /// Final result: an authenticated or anonymous client, or an error if the token is invalid or its user is over a limit.
     Certain(Result<Arc<Client>, Status>),
-    /// The token is bound to something that this server does not know: any more, or yet.
+    /// The token's bound object is missing locally. It was deleted or has not replicated yet.
     Doubtful(Arc<PresentedToken>),
-    /// The token may be signed by a key that its provider is being asked for.
+    /// The token may be signed by a key that is being fetched from its provider.
     Early(String, PendingFetch),
 }
 
@@ -103,12 +102,12 @@ impl Authenticator {
         }
     }
 
-    /// Whom the certificate names.
+    /// Returns the client identified by the certificate.
     pub(super) fn client(&self) -> &Arc<Client> {
         &self.client
     }
 
-    /// Who has sent a request with these headers. Does not wait.
+    /// Authenticates a request from its headers without blocking.
     pub(super) fn sender(&self, server: &Server, headers: &HeaderMap) -> AuthenticationResult {
         let token = if self.client.user.is_anonymous() { bearer(headers) } else { None };
         let Some(token) = token else {
@@ -123,7 +122,7 @@ impl Authenticator {
         }
     }
 
-    /// The same by the newest state.
+    /// Retries authentication against the latest store state.
     pub(super) async fn ask_again(
         &self,
         server: &Server,
@@ -133,16 +132,16 @@ impl Authenticator {
         self.judge(server, shown, checked)
     }
 
-    /// Whether the connection has become known since this was asked last.
+    /// Returns true if the connection authenticated since the last call.
     pub(super) fn is_fresh(&self) -> bool {
         self.is_fresh.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether a request is one too many of a stranger.
+    /// Returns true if the request exceeds the stream limit for unauthenticated clients.
     pub(super) fn is_greedy(&self, server: &Server, sender: &AuthenticationResult) -> bool {
         let is_stranger = match sender {
             AuthenticationResult::Certain(Ok(client)) => client.user.is_anonymous(),
-            // Tokens of pods that are gone are signed, too.
+            // A valid signature is not enough: tokens of deleted pods have one too.
             AuthenticationResult::Certain(Err(_))
             | AuthenticationResult::Doubtful(_)
             | AuthenticationResult::Early(..) => !*self.proven.borrow(),
@@ -150,16 +149,16 @@ impl Authenticator {
         is_stranger && self.activity.under_way() > server.clients.limits.strangers.streams as usize
     }
 
-    /// Returns when the connection has to make room for others, which nobody has to who is known.
+    /// Completes when the connection is evicted. Authenticated connections never are.
     pub(super) async fn displaced(&self, displaced: &mut EvictionSignal) {
         displaced.wait().await;
         if *self.proven.borrow() {
-            // It has left its place by itself.
+            // The connection released its unauthenticated slot by authenticating.
             pending::<()>().await;
         }
     }
 
-    /// The request has turned the connection into a stream, and is over when that is.
+    /// Keeps an upgrade request's audit context alive until the connection closes.
     pub(in crate::http) fn end_with(&self, witness: Box<AuditContext>) {
         if let Some(held) = self.held.upgrade() {
             held.lock().unwrap_or_else(PoisonError::into_inner).witness = Some(witness);
@@ -180,7 +179,7 @@ impl Authenticator {
                 return AuthenticationResult::Early(text, coming);
             }
             Err(UnverifiedToken { error, .. }) => {
-                tracing::debug!(%error, "a token counts for nothing");
+                tracing::debug!(%error, "rejected a bearer token");
                 return AuthenticationResult::Certain(Err(Status::unauthorized()));
             }
         };
@@ -191,7 +190,7 @@ impl Authenticator {
         AuthenticationResult::Certain(self.let_in(server, &passed.client))
     }
 
-    /// The same when the provider has been asked for its keys. Until then the request is a stranger's, in their memory.
+    /// Retries OIDC authentication after the key refresh. Until then the request counts as unauthenticated, including its memory.
     pub(super) async fn wait_for_keys(
         &self,
         server: &Server,
@@ -208,7 +207,7 @@ impl Authenticator {
         }
     }
 
-    /// Who has shown a pass; `None` if the token is none that counts. Does not wait.
+    /// Authenticates a dashboard session token without blocking. Returns `None` if it is not a valid one.
     fn visitor(&self, server: &Server, text: &str) -> Option<AuthenticationResult> {
         let pipeline = &server.pipeline;
         let keys = pipeline.token_keys()?;
@@ -243,24 +242,27 @@ impl Authenticator {
     ) -> Result<Arc<Client>, Status> {
         let user = &shown.client.user.name;
         if let Err(error) = checked {
-            tracing::debug!(user, %error, "a token counts for nothing");
+            tracing::debug!(user, %error, "rejected a bearer token");
             return Err(Status::unauthorized());
         }
         self.let_in(server, &shown.client)
     }
 
-    /// The connection is a stranger's no more.
+    /// Promotes the connection to authenticated.
     fn let_in(&self, server: &Server, client: &Arc<Client>) -> Result<Arc<Client>, Status> {
         if *self.proven.borrow() {
             return Ok(Arc::clone(client));
         }
         let Some(place) = server.clients.place(client) else {
-            tracing::debug!(user = client.user.name, "has too many connections, or its kind has");
+            tracing::debug!(
+                user = client.user.name,
+                "connection limit reached for the user or client class"
+            );
             return Err(Status::busy());
         };
         self.activity.allow(client.allowance.idle);
         self.is_fresh.store(true, Ordering::Relaxed);
-        // Before the stranger's place is given back: that looks like having to leave.
+        // Set this first, because releasing the unauthenticated slot looks like an eviction.
         self.proven.send_replace(true);
         if let Some(held) = self.held.upgrade() {
             held.lock().unwrap_or_else(PoisonError::into_inner).place =

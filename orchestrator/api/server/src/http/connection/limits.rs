@@ -1,18 +1,18 @@
-//! How much of this server its clients may take: all numbers, and what they are reckoned from.
+//! Connection, memory and time limits for API clients (denial-of-service protection).
 //!
-//! A voter has to serve with 512 MiB, of which its store and the system take some 200. What all clients together can make it hold
-//! is below 224 MiB, and strangers can make it hold less than 21 of them:
+//! A voter must run in 512 MiB, of which the store and the system use about 200. All clients together can hold less than 224 MiB, and
+//! unauthenticated clients less than 21 MiB of that:
 //!
-//! | who | connections | memory |
+//! | class | connections | memory |
 //! |---|---|---|
-//! | strangers | 96, 24 from an address | 4 MiB, 1 MiB for an address, and their connections |
+//! | unauthenticated | 96, 24 per address | 4 MiB, 1 MiB per address, plus their connections |
 //! | users | 192, 64 each | 32 MiB, 16 MiB each |
-//! | people | 192, 64 each | 24 MiB, 16 MiB each |
+//! | Persons | 192, 64 each | 24 MiB, 16 MiB each |
 //! | nodes | 192, 8 each | 32 MiB, 16 MiB each |
 //! | administrators | 192 | 64 MiB |
-//! | watches of anybody that have nothing to tell | | 64 MiB, 48 MiB each |
+//! | idle watches of any client | | 64 MiB, 48 MiB each |
 //!
-//! Each row is a store of its own, so nobody can use up what is kept for others. A watch that finds no room in the last stays in its client's.
+//! Each row is a separate pool, so no class can starve another. If the idle watch pool is full, a watch stays in its client's pool.
 
 use std::time::Duration;
 
@@ -20,93 +20,92 @@ use podium_limits::QuotaLimits;
 
 const MIB: usize = 1024 * 1024;
 
-/// What Kubernetes takes. The store's limit for one object is below.
+/// Request body limit, as in Kubernetes. The store's object size limit is lower.
 pub(in crate::http) const BODY_BYTES: usize = 3 * MIB;
-/// What a body takes until it is answered, for each of its bytes: itself, and the object that it becomes.
+/// Memory charged per body byte until the response, covering the body and the decoded object.
 pub(in crate::http) const BODY_WEIGHT: usize = 4;
-/// What is read of a body that is refused: who is still writing when the connection closes may never read why.
+/// Bytes drained from a rejected body. A client that is still writing when the connection closes may never see the error.
 pub(in crate::http) const REFUSED_BYTES: usize = 2 * BODY_BYTES;
-/// The same for strangers. Reading costs time that others want, and who has forgotten to say who it is sends something small first.
+/// Drain limit for unauthenticated clients. Draining costs CPU, and a client that forgot its credentials sends a small request first.
 pub(in crate::http) const REFUSED_STRANGER_BYTES: usize = 64 * 1024;
-/// What a request takes beside its body: its headers, its task, and what waits to be sent.
+/// Memory charged per request besides the body: headers, task and unsent response data.
 pub(super) const REQUEST_BYTES: usize = 64 * 1024;
-/// What is left of that while a watch has nothing to tell: its task, its stream, and its place in the history.
+/// Memory charged per idle watch: task, stream and history cursor.
 pub(in crate::http) const WATCH_BYTES: usize = 4 * 1024;
-/// What of an answer may wait for its client; more is only made when that is gone.
+/// Maximum unsent response data. More is produced only after the client reads it.
 pub(in crate::http) const UNSENT_BYTES: usize = 32 * 1024;
-/// What one HTTP/2 stream, and one connection, may send ahead of being read.
+/// HTTP/2 flow control window, per stream and per connection.
 pub(super) const WINDOW_BYTES: u32 = 64 * 1024;
-/// Requests at a time on an HTTP/2 connection without a certificate. Its client may show a token with the first of them, and has to be told
-/// before; those beyond [`ClientLimits::streams`] of a stranger are refused unheard, and take next to nothing.
+/// HTTP/2 stream limit advertised to a connection without a certificate, before it can present a token. Unauthenticated streams beyond
+/// [`ClientLimits::streams`] are rejected unread at almost no cost.
 pub(super) const NEWCOMER_STREAMS: u32 = 64;
-/// What such a one takes until the client has read that it is refused.
+/// Memory used by a rejected stream until the client reads the rejection.
 #[cfg(test)]
 const REFUSED_STREAM_BYTES: usize = 1024;
-/// Streams that a client opens and takes back before they were looked at (CVE-2023-44487); honest ones do it to a few.
+/// Limit on streams reset before being processed (Rapid Reset, CVE-2023-44487). Legitimate clients reset a few.
 pub(super) const RESETS_MAX: usize = 20;
-/// Streams that this server had to reset, for errors of the client.
+/// Limit on streams that the server resets because of client errors.
 pub(super) const ERRORS_MAX: usize = 64;
-/// A client that is cut off says nothing: it is asked this often, and has as long again to answer.
+/// Keepalive interval and timeout, for detecting disconnected clients.
 pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// How long answers under way get when their connection closes; longer than any but streams, which are told to end.
+/// Grace period for in-flight responses when a connection closes. Enough for everything but streams, which are closed explicitly.
 pub(super) const CLOSING_TIME: Duration = Duration::from_secs(5);
 
-/// See the module. The default is what ships.
+/// Client limits. The default is the production configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Who has not proven anything, yet or ever.
+    /// Unauthenticated clients.
     pub strangers: ClientLimits,
-    /// Who has a certificate of the cluster or a token, and is none of the others.
+    /// Clients with a cluster certificate or token that are in no other class.
     pub users: ClientLimits,
-    /// Those whom `podium user add` has let in: they are who stops a pod that takes all places of users.
+    /// Users created by `podium user add`. They need their own pool to stop a pod that uses all `users` slots.
     pub people: ClientLimits,
-    /// Nodes.
     pub nodes: ClientLimits,
-    /// Who may do everything: there has to be a way in when everything else is used up.
+    /// Superusers, who need access even when all other pools are exhausted.
     pub administrators: ClientLimits,
-    /// Memory for watches that have nothing to tell, whosever they are.
+    /// Memory for idle watches of all clients.
     pub watches_bytes: QuotaLimits,
-    /// How many requests are worked on at once.
+    /// Request concurrency limits.
     pub seating: SeatLimits,
-    /// For the TLS handshake. A slow machine takes some 100 ms, a lost packet is repeated after a second.
+    /// TLS handshake timeout. A slow machine needs about 100 ms, and a lost packet is retransmitted after a second.
     pub handshake: Duration,
-    /// For a whole body: the largest in this time is 50 kB a second.
+    /// Timeout for reading a body. The largest body needs 50 kB/s.
     pub body: Duration,
-    /// For what is read of a body that is refused.
+    /// Timeout for draining a rejected body.
     pub refused_body: Duration,
-    /// An answer of which the client has taken nothing for so long is given up. People read long lists with a pager.
+    /// Timeout for a response that the client has stopped reading. Allows for viewing a long list in a pager.
     pub stall: Duration,
 }
 
 /// The seats that priority levels share.
 #[derive(Clone, Copy, Debug)]
 pub struct SeatLimits {
-    /// How many there are. Most requests wait for the store most of their time, which commits dozens together.
+    /// Total seats. Most requests mainly wait for the store, which commits dozens per batch.
     pub seats: u64,
-    /// A request that has had its seats for so long, and waits for something, loses them to those who wait for seats. It is longer than a
-    /// commit, and all that a hanging webhook costs others.
+    /// After this time, a blocked request yields its seats to queued ones. It is longer than a commit, and bounds the delay that a hanging
+    /// webhook causes others.
     pub patience: Duration,
-    /// A request that could not begin for so long is refused; Kubernetes' time.
+    /// Queue timeout, as in Kubernetes.
     pub wait: Duration,
 }
 
-/// What one class of clients may take.
+/// Limits for one client class.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Connections.
     pub connections: QuotaLimits,
-    /// Memory for requests under way, watches among them.
+    /// Memory for in-flight requests, including watches.
     pub memory_bytes: QuotaLimits,
-    /// Requests at a time on one HTTP/2 connection.
+    /// Concurrent requests per HTTP/2 connection.
     pub streams: u32,
-    /// The head of a request: its line and headers. `kubectl exec` has its whole command there.
+    /// Size limit for the request line and headers, which hold the entire `kubectl exec` command.
     pub head_bytes: u32,
-    /// A connection without a request for so long is closed, whether nothing comes or a head that does not end.
+    /// Idle timeout. Incomplete request headers do not reset it.
     pub idle: Duration,
 }
 
 impl Limits {
-    /// What a connection is told that has no certificate: it may turn out to be a user's. Less counts as long as it is a stranger's.
+    /// Returns the limits advertised to a connection without a certificate, which may yet authenticate. Stricter limits apply until it
+    /// does.
     pub(super) fn newcomer(&self) -> ClientLimits {
         let idle = self.users.idle.max(self.strangers.idle);
         ClientLimits { streams: NEWCOMER_STREAMS, idle, ..self.strangers }
@@ -121,7 +120,7 @@ impl Default for Limits {
             // Informers use one stream per watch.
             streams: 250,
             head_bytes: 128 * 1024,
-            // Go's clients close theirs after 90 s: they should be the first, or a request may cross the closing.
+            // Go clients close idle connections after 90 s. They should close first, or a request may race with the close.
             idle: Duration::from_secs(120),
         };
         let bounds = |all, each| QuotaLimits { all, each };
@@ -129,12 +128,12 @@ impl Default for Limits {
             strangers: ClientLimits {
                 connections: bounds(96, 24),
                 memory_bytes: bounds(4 * MIB, MIB),
-                // They may only ask whether the server lives, and for its certificate.
+                // Unauthenticated clients may only request health and the server's certificate.
                 streams: 8,
                 head_bytes: 16 * 1024,
                 idle: Duration::from_secs(10),
             },
-            // One whole body fits beside the requests of whoever sends it.
+            // A maximum-size body fits alongside the sender's other requests.
             users: ClientLimits {
                 connections: bounds(192, 64),
                 memory_bytes: bounds(32 * MIB, 16 * MIB),
@@ -170,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_may_write_can_send_the_largest_body() {
+    fn every_writing_class_can_send_the_largest_body() {
         let Limits { users, people, nodes, administrators, .. } = Limits::default();
         for class in [users, people, nodes, administrators] {
             assert!(class.memory_bytes.each >= BODY_BYTES * BODY_WEIGHT + REQUEST_BYTES);
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn all_clients_together_leave_a_small_machine_its_memory() {
+    fn total_client_memory_fits_a_small_machine() {
         let Limits { strangers, users, people, nodes, administrators, .. } = Limits::default();
         let all = [strangers, users, people, nodes, administrators];
         let memory: usize = all.iter().map(|class| class.memory_bytes.all).sum();

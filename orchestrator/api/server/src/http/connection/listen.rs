@@ -1,4 +1,4 @@
-//! Accepting connections, finding out who is on the other end, and closing those that are good for nothing.
+//! TLS listener of the API server: accept loop, client authentication, connection timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::io;
@@ -47,45 +47,44 @@ use super::socket::Socket;
 use crate::authentication::revocation::deleted_user::{self, DisconnectSignal};
 use crate::authentication::revocation::{ConnectionCredential, RevocationWatcher};
 
-/// After an error of accept: for a connection that was closed to be gone.
+/// Pause after an accept error, so that an evicted connection can release its descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Errors of accept come by the thousand, and are said once in this time.
+/// Log rate limit for accept errors, which occur by the thousand.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why a server's TLS cannot be set up.
+/// TLS setup error.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The certificate of the cluster's CA.
-    #[error("clients cannot be verified")]
+    /// The cluster CA certificate is unusable.
+    #[error("cannot set up client certificate verification")]
     Clients(#[source] CertificateError),
-    /// The certificate or the key of the server.
     #[error("the server's certificate and key cannot be used")]
     Own(#[source] rustls::Error),
 }
 
-/// What a server needs for TLS.
+/// Inputs of the server's TLS configuration.
 pub struct TlsParts {
     /// The certificate of the cluster's CA.
     pub authority: CertificateDer<'static>,
-    /// The server's certificate and key: asked at every handshake, so that they may be renewed.
+    /// The serving certificate and key, resolved at every handshake so that they can be renewed.
     pub certificate: Arc<dyn ResolvesServerCert>,
     /// The administrator's key.
     pub admin: AdminKey,
 }
 
-/// What it takes to find out who is there, and to serve them.
+/// Shared state for authenticating and serving connections.
 struct ConnectionAcceptor {
     acceptor: TlsAcceptor,
     warrants: Arc<RevocationWatcher>,
     server: Arc<Server>,
-    /// Where strangers are served, and everybody is one at first.
+    /// Runtime for unauthenticated clients, on which every connection starts.
     aside: Handle,
 }
 
-/// The TLS of the API: HTTP/2 and HTTP/1.1, clients by certificate or anonymous.
+/// Builds the API server's TLS configuration: HTTP/2 and HTTP/1.1, with optional client certificates.
 ///
 /// # Errors
-/// When the CA's certificate cannot be used.
+/// Fails if the CA certificate is unusable.
 pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier =
@@ -93,10 +92,8 @@ pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
     configure(verifier, parts.certificate)
 }
 
-/// The same for the authority and the administrators that a store has at each handshake; `admin` is the key of the machine's config.
-///
-/// # Errors
-/// None that is known.
+/// Builds a TLS configuration that reads the CA and admin keys from the store at each handshake. `admin` is the key in the machine config.
+/// Not expected to fail.
 pub fn tls_config_on_record(
     store: Arc<dyn StoreHandle>,
     certificate: Arc<dyn ResolvesServerCert>,
@@ -120,9 +117,9 @@ fn configure(
     Ok(config)
 }
 
-/// Serves connections until `shutdown`, then closes: streams end, answers under way are finished.
+/// Serves connections until `shutdown`, then closes streams and finishes in-flight responses.
 ///
-/// `acceptor` must verify clients with a [`ClientVerifier`] for the same administrator's key, as [`tls_config`] does.
+/// `acceptor` must verify clients with a [`ClientVerifier`] for the same admin key, as [`tls_config`] does.
 pub async fn serve(
     listener: TcpListener,
     acceptor: TlsAcceptor,
@@ -132,7 +129,7 @@ pub async fn serve(
 ) {
     let aside = HandshakeThread::start();
     let warrants = RevocationWatcher::new(Arc::clone(server.pipeline.store()), admin);
-    // It ends with this function.
+    // These tasks are aborted when this function returns.
     let mut beside = JoinSet::new();
     beside.spawn(Arc::clone(&warrants).follow());
     let door = ConnectionAcceptor {
@@ -163,23 +160,23 @@ pub async fn serve(
     server.close_streams();
     let all = async { while connections.join_next().await.is_some() {} };
     if timeout(CLOSING_TIME, all).await.is_err() {
-        tracing::info!("connections were still open at the end");
+        tracing::info!("connections were still open at shutdown");
     }
     connections.shutdown().await;
     server.auditor.close().await;
 }
 
-/// Without descriptors nobody gets in, members neither, until somebody leaves.
+/// Handles an accept error by evicting an unauthenticated connection. Without free descriptors, even cluster members cannot connect.
 async fn make_room(clients: &Clients, error: &io::Error, complained: &mut Option<Instant>) {
     let closed = clients.close_stranger();
     if complained.is_none_or(|at| at.elapsed() > COMPLAINT_INTERVAL) {
-        tracing::warn!(%error, closed, "cannot accept a connection; a stranger's is closed for it");
+        tracing::warn!(%error, closed, "cannot accept a connection; evicting an unauthenticated one");
         *complained = Some(Instant::now());
     }
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 
-/// Finds out who is there, and serves them. Who is known leaves the strangers' thread.
+/// Authenticates and serves a connection. Authenticated clients move to the main runtime.
 async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: PendingConnection) {
     let changes = door.warrants.changes();
     let shaking = {
@@ -205,7 +202,7 @@ async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: Pendin
     }
 }
 
-/// Finds out who is there; `None` if that takes too long, or others need the place.
+/// Performs the TLS handshake. Returns `None` on timeout or eviction.
 async fn handshake(
     ConnectionAcceptor { acceptor, warrants, server, .. }: &ConnectionAcceptor,
     stream: TcpStream,
@@ -213,14 +210,14 @@ async fn handshake(
 ) -> Option<(TlsStream<TcpStream>, (User, ConnectionCredential), PendingConnection)> {
     let interval = ALIVE_INTERVAL.checked_div(3).unwrap_or_default();
     let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(interval);
-    // Events are small and wanted now; who is cut off is to be noticed. Without the options both only come later.
+    // Send small watch events immediately and detect dead peers. If the options cannot be set, both are merely slower.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3));
     let mut closing = server.closing.subscribe();
     let shaken = tokio::select! {
         shaken = timeout(server.clients.limits.handshake, acceptor.accept(stream)) => shaken,
         () = arrival.displaced() => {
-            tracing::debug!("a TLS handshake made room for others");
+            tracing::debug!("evicted a connection during its TLS handshake");
             return None;
         }
         () = closed(&mut closing) => return None,
@@ -235,13 +232,13 @@ async fn handshake(
             None
         }
         Err(_) => {
-            tracing::debug!("a TLS handshake took too long");
+            tracing::debug!("a TLS handshake timed out");
             None
         }
     }
 }
 
-/// Answers requests until the connection ends, or is over.
+/// Serves requests until the connection closes or times out.
 async fn connection(
     stream: TlsStream<TcpStream>,
     (user, arrival): (User, PendingConnection),
@@ -251,7 +248,10 @@ async fn connection(
 ) {
     let (name, address) = (user.name.clone(), arrival.address);
     let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
-        return tracing::debug!(user = name, "has too many connections, or its kind has");
+        return tracing::debug!(
+            user = name,
+            "connection limit reached for the user or client class"
+        );
     };
     let limits = &server.clients.limits;
     let activity = Activity::new(client.allowance.idle, limits.stall);
@@ -265,7 +265,7 @@ async fn connection(
         let sender = match contain(COMPONENT, || guest.sender(&server, request.headers())) {
             Ok(sender) if !guest.is_greedy(&server, &sender) => sender,
             rejected => {
-                // Nothing is kept of it, and its task is small.
+                // Drop the request so that the rejection task stays small.
                 drop(request);
                 let status = rejected.map_or_else(Status::internal, |_| Status::busy());
                 let reply =
@@ -273,7 +273,7 @@ async fn connection(
                 return Either::Left(ready(Ok::<_, Infallible>(reply)));
             }
         };
-        // For those to whom it is passed on.
+        // The client address is forwarded to proxy backends.
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&warrant));
         let answering = async move {
@@ -288,11 +288,11 @@ async fn connection(
     let mut closing = server.closing.subscribe();
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        () = guest.displaced(&mut displaced) => return tracing::debug!("a stranger made room for others"),
-        () = dismissal => return tracing::debug!(user = name, "is no user any more"),
+        () = guest.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
+        () = dismissal => return tracing::debug!(user = name, "closing connection: user deleted or credential revoked"),
         over = activity.over() => match over {
             CloseReason::Idle => close(connection, &guest, &mut displaced).await,
-            CloseReason::Stalled => return tracing::debug!(user = name, "does not take its answers"),
+            CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
         },
         () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
@@ -301,7 +301,7 @@ async fn connection(
     }
 }
 
-/// Takes no more requests, and gives those under way a little time.
+/// Stops accepting requests and gives in-flight ones a grace period.
 async fn close<Connection: GracefulConnection>(
     mut connection: std::pin::Pin<&mut Connection>,
     guest: &Authenticator,
@@ -314,7 +314,7 @@ async fn close<Connection: GracefulConnection>(
     }
 }
 
-/// HTTP as far as one class of clients may use it.
+/// Builds the HTTP server settings for a client class.
 fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<RequestExecutor> {
     let mut builder = auto::Builder::new(beginner);
     builder
@@ -337,7 +337,7 @@ fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<Re
     builder
 }
 
-/// Answers one request, if its client has not too much under way.
+/// Handles one request, unless the client exceeds its in-flight limits.
 async fn answer(
     server: &Server,
     guest: &Authenticator,
@@ -352,7 +352,7 @@ async fn answer(
         }
     };
     if guest.is_fresh() {
-        // The connection leaves the strangers' thread before anything is done for it.
+        // Let the connection move to the main runtime before doing any work.
         yield_now().await;
     }
     let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));

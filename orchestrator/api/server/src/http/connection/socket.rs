@@ -1,7 +1,7 @@
-//! A client's socket together with its place among the connections, and with the end of its user.
+//! Client socket wrapper that owns the connection slot and enforces revocation.
 //!
-//! A connection that becomes a WebSocket outlives the HTTP server's part in it, so both go with the socket: the place is free when
-//! the descriptor is, and who is no user any more reads and writes nothing, whatever is spoken.
+//! An upgraded connection, such as a WebSocket, outlives the HTTP server's task. Tying both to the socket frees the slot with the
+//! descriptor, and cuts off a deleted user under any protocol.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use crate::authentication::revocation::deleted_user::DisconnectSignal;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,
-    /// `None` once it has come.
+    /// `None` once the user has been revoked.
     dismissal: Option<DisconnectSignal>,
     _held: Arc<Mutex<ConnectionGuards>>,
 }
@@ -44,7 +44,7 @@ impl<Stream: AsyncRead + Unpin> AsyncRead for Socket<Stream> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Whatever is spoken, somebody waits for what the client says next. Only that one is woken.
+        // Every protocol has a pending read, so waking the reader is enough.
         if self.dismissal.as_mut().is_some_and(|it| it.poll_unpin(context).is_ready()) {
             self.dismissal = None;
         }

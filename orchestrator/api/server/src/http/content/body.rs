@@ -1,4 +1,4 @@
-//! What the bodies of requests say.
+//! Request body decoding.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
@@ -29,7 +29,7 @@ fn media_type(headers: &HeaderMap) -> String {
     text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// The object of a kind in a body. Without a content type it is JSON.
+/// Returns the object in a body. The default content type is JSON.
 pub(in crate::http) fn input(
     headers: &HeaderMap,
     kind: &Kind,
@@ -57,7 +57,7 @@ pub(in crate::http) fn options(headers: &HeaderMap, body: &Bytes) -> Result<Valu
     }
 }
 
-/// The patch in a body. `strategic`: whether the kind knows such; custom ones do not.
+/// Decodes a patch. `strategic` is false for custom resources, which do not support strategic merge patches.
 pub(in crate::http) fn patch(
     headers: &HeaderMap,
     body: &Bytes,
@@ -75,12 +75,12 @@ pub(in crate::http) fn patch(
     patch.map_err(|error| Status::bad_request(error.to_string()))
 }
 
-/// Whether the body is an object to be applied.
+/// Returns true for a server-side apply request.
 pub(in crate::http) fn is_applied(headers: &HeaderMap) -> bool {
     media_type(headers) == APPLIED
 }
 
-/// The object to be applied in a body, which may be JSON: that is YAML too. A field that YAML has twice is an error, or a warning.
+/// Decodes a server-side apply body (YAML or JSON). Duplicate YAML keys cause an error or a warning.
 pub(in crate::http) fn applied(
     body: &Bytes,
     validation: FieldValidation,
@@ -103,7 +103,7 @@ pub(in crate::http) fn applied(
     }
 }
 
-/// Whatever a body says, for the audit log: an object of the kind, a patch, or options.
+/// Decodes any body for the audit log: an object, a patch or options.
 pub(in crate::http) fn any(
     context: &RequestContext<'_>,
     kind: &Kind,
@@ -117,7 +117,7 @@ pub(in crate::http) fn any(
     said.filter(|said| said.is_object() || said.is_array())
 }
 
-/// YAML that may have a field twice.
+/// Parses YAML, allowing duplicate keys.
 pub(in crate::http) fn lenient_yaml(body: &Bytes) -> Option<Value> {
     serde_saphyr::from_slice_with_options(body, yaml_options(DuplicateKeyPolicy::LastWins)).ok()
 }
@@ -145,7 +145,8 @@ fn json_or_yaml(body: &Bytes) -> Result<Value, Status> {
     serde_json::from_slice(body).or_else(|_| yaml(body))
 }
 
-/// YAML 1.2: `y` and `on` are texts. Aliases make no more of a body than it could have said without them; at most every second node is a map.
+/// YAML 1.2 options: `y` and `on` are strings. Aliases cannot expand beyond what a plain body could hold, and at most every second node is
+/// a map.
 fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
     serde_saphyr::options! {
         strict_booleans: true,
@@ -161,7 +162,7 @@ fn yaml(body: &Bytes) -> Result<Value, Status> {
     let options = yaml_options(DuplicateKeyPolicy::Error);
     serde_saphyr::from_slice_with_options(body, options).map_err(|error| {
         let why = match error.without_snippet() {
-            // Clients know these words.
+            // Clients match on this wording.
             serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
                 format!("line {}: key {key:?} already set in map", location.line())
             }
@@ -182,7 +183,7 @@ mod tests {
         assert!(yaml(&aliased(2).into()).is_ok());
         assert!(yaml(&aliased(50).into()).is_err());
 
-        // So many empty items of `dryRun`, behind a length of three bytes.
+        // Builds many empty `dryRun` items after a three-byte length.
         let options = |length: u32| {
             let digits = [length | 0x80, length >> 7 | 0x80, length >> 14].map(|digit| digit as u8);
             let body =

@@ -1,4 +1,4 @@
-//! Large answers are packed for clients that take them so, as kube-apiserver does it: a long list shrinks to a tenth.
+//! Gzip compression of large responses, as in kube-apiserver. A long list shrinks to a tenth.
 
 use std::io::{self, Write as _};
 use std::mem::take;
@@ -14,17 +14,16 @@ use hyper::body::{Body as _, Bytes, Frame};
 use crate::http::connection::clients::MemoryPermit;
 use crate::http::response::{Body, Reply};
 
-/// Kubernetes' limit. Less than this is sent faster than it is packed.
+/// Kubernetes' threshold. Smaller responses are faster to send than to compress.
 pub(super) const THRESHOLD_BYTES: usize = 128 * 1024;
-/// What it takes to pack or unpack a stream: a window, and where in it what has been.
+/// Memory used by a compressor or decompressor: its window and match tables.
 pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
 
-/// Says of an answer that comes in pieces that all together are large. Those that go on for as long as the client wants have no
-/// such mark: an event that waits to be packed is late.
+/// Marks a large streamed response. Open-ended streams are not marked, because compression would delay their events.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::http) struct LargeResponse;
 
-/// Packs an answer if it is large, the client takes it so, and there is memory for it.
+/// Compresses a response if it is large, the client accepts gzip, and memory is available.
 pub(in crate::http) fn fit(reply: Reply, headers: &HeaderMap, memory: &MemoryPermit) -> Reply {
     let whole = reply.body().size_hint().exact();
     let large = reply.extensions().get::<LargeResponse>().is_some()
@@ -38,7 +37,7 @@ pub(in crate::http) fn fit(reply: Reply, headers: &HeaderMap, memory: &MemoryPer
     Response::from_parts(parts, packed(body))
 }
 
-/// Whether the client names it, and does not say that it wants none of it.
+/// Returns true if `Accept-Encoding` lists gzip with a non-zero quality.
 pub(in crate::http) fn takes_gzip(headers: &HeaderMap) -> bool {
     let texts = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).any(|entry| {
@@ -49,7 +48,7 @@ pub(in crate::http) fn takes_gzip(headers: &HeaderMap) -> bool {
 }
 
 fn packed(body: Body) -> Body {
-    // The fastest level, as in Kubernetes: the others save little more of JSON.
+    // Use the fastest level, as Kubernetes does. Higher levels gain little on JSON.
     let packer = GzEncoder::new(Vec::new(), Compression::fast());
     let pieces = stream::unfold(Some((body, packer)), |packing| async move {
         let (mut body, mut packer) = packing?;
@@ -81,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_say_whether_they_take_it() {
+    fn accept_encoding_decides_gzip() {
         for (said, expected) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5", true),

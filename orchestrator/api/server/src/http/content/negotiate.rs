@@ -1,29 +1,29 @@
-//! What form the client wants: the first entry of Accept that there is.
+//! Content negotiation: selects the first supported entry of the Accept header.
 
 use http::HeaderMap;
 use http::header::ACCEPT;
 
 use crate::status::Status;
 
-/// The forms that an object can be sent in.
+/// The representation of an object in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::http) enum Representation {
-    /// As it is.
+    /// The full object.
     Whole,
-    /// Rows for people.
+    /// A Table, for display.
     Table,
-    /// Its metadata.
+    /// PartialObjectMetadata.
     Metadata,
 }
 
-/// How bytes are made of it.
+/// The serialization format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::http) enum Encoding {
     Json,
     Yaml,
 }
 
-/// What the client gets.
+/// The negotiated representation and encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::http) struct ResponseFormat {
     pub(in crate::http) shape: Representation,
@@ -57,10 +57,10 @@ pub(in crate::http) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = Acc
     })
 }
 
-/// The form for objects and lists. `has_rows`: they can be a table.
+/// Negotiates the format of objects and lists. `has_rows` allows Table output.
 ///
 /// # Errors
-/// 406 if the client takes none.
+/// 406 if no accepted format is supported.
 pub(in crate::http) fn form(headers: &HeaderMap, has_rows: bool) -> Result<ResponseFormat, Status> {
     let mut entries = accepted(headers).filter(|entry| !entry.media_type.is_empty()).peekable();
     if entries.peek().is_none() {
@@ -71,12 +71,12 @@ pub(in crate::http) fn form(headers: &HeaderMap, has_rows: bool) -> Result<Respo
     found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
 }
 
-/// The encoding for what has only one shape, as refusals: JSON for whoever takes none.
+/// Negotiates the encoding of responses with one representation, such as errors. Falls back to JSON.
 pub(in crate::http) fn encoding(headers: &HeaderMap) -> Encoding {
     accepted(headers).find_map(|entry| encoding_of(&entry)).unwrap_or(Encoding::Json)
 }
 
-/// How the bytes of this entry are made.
+/// Returns the encoding for an Accept entry, if supported.
 pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> {
     match entry.media_type.as_str() {
         "application/json" | "*/*" | "application/*" => Some(Encoding::Json),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_form_that_there_is_wins() {
+    fn first_supported_media_type_wins() {
         let json = |shape| Ok(ResponseFormat { shape, encoding: Encoding::Json });
         assert_eq!(
             form(&HeaderMap::new(), true).map_err(|status| status.code),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_takes_none_is_told_so() {
+    fn unsupported_media_types_get_406() {
         assert_eq!(of("application/vnd.kubernetes.protobuf"), Err(406));
         assert_eq!(of("application/json;as=Chart;v=v1;g=meta.k8s.io"), Err(406));
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io";

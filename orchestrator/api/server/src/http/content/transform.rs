@@ -1,4 +1,4 @@
-//! Objects, lists and events in the shape that the client wants: whole, as rows, or only metadata.
+//! Rendering of objects, lists and watch events as full objects, Tables or PartialObjectMetadata.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::status::Status;
 use super::compress::{LargeResponse, THRESHOLD_BYTES};
 use super::negotiate::{Encoding, Representation, ResponseFormat};
 
-/// Pieces of about this size go to the connection: large enough for few writes, small enough to have many clients.
+/// Approximate response chunk size. Balances the number of writes against memory per client.
 const PIECE_BYTES: usize = 32 * 1024;
 
-/// What a row carries beside its cells.
+/// The `includeObject` option of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::http) enum Include {
     Nothing,
@@ -40,17 +40,17 @@ impl Include {
     }
 }
 
-/// How objects of one answer are shown.
+/// Rendering options for one response.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::http) struct View {
     pub(in crate::http) form: ResponseFormat,
     pub(in crate::http) include: Include,
-    /// For ages.
+    /// Reference time for age columns.
     pub(in crate::http) now: Timestamp,
 }
 
 impl View {
-    /// One object.
+    /// Renders one object.
     pub(in crate::http) fn object(
         &self,
         code: u16,
@@ -70,7 +70,7 @@ impl View {
         }
     }
 
-    /// A list, in pieces.
+    /// Renders a list as a chunked response.
     pub(in crate::http) fn list(self, resource: Arc<Resource>, listing: Listing) -> Reply {
         let bytes: usize = listing.items.iter().map(ServedObject::stored_bytes).sum();
         let pieces = self.pieces(resource, listing);
@@ -120,7 +120,7 @@ impl View {
         })
     }
 
-    /// All of a list up to its items.
+    /// Renders the part of a list before its items.
     fn head(&self, resource: &Resource, listing: &Listing) -> String {
         let mut metadata = json!({"resourceVersion": listing.revision.to_string()});
         if let Some(token) = &listing.continue_token {
@@ -156,7 +156,7 @@ impl View {
         }
     }
 
-    /// An object of a watch; `first` tells whether it is the first of a table.
+    /// Renders a watch event's object. `first` marks the first event of a Table watch.
     pub(in crate::http) fn event_object(
         &self,
         resource: &Resource,

@@ -1,6 +1,6 @@
-//! The way by which administrators take backups and restore them. A backup has every secret, so no role gives it.
+//! Backup and restore endpoints. A backup contains every secret, so only administrators have access and no role grants it.
 //!
-//! What is asked and answered is the surroundings'. Bodies are passed on as they come, in both directions.
+//! The embedding program implements the operations. Bodies are streamed in both directions.
 
 use futures::future::BoxFuture;
 use http::Method;
@@ -14,40 +14,40 @@ use crate::machines::ImageBody;
 use crate::request_info;
 use crate::status::Status;
 
-/// See the module.
+/// Handler for backup and restore requests.
 pub trait Backups: Send + Sync {
-    /// What the paths begin with, and their one query parameter.
+    /// Returns the path prefix and the name of the query parameter.
     fn place(&self) -> (&'static str, &'static str);
 
-    /// Answers an administrator.
+    /// Handles an administrator's request.
     fn answer<'a>(
         &'a self,
         request: BackupRequest<'a>,
     ) -> BoxFuture<'a, Result<BackupResponse, Status>>;
 }
 
-/// What is asked of [`Backups`].
+/// A request to [`Backups`].
 pub struct BackupRequest<'a> {
-    /// `GET`
+    /// The HTTP method.
     pub method: &'a str,
-    /// Behind what all begin with.
+    /// The path after the prefix.
     pub path: &'a str,
     /// The value of the parameter; empty without it.
     pub about: &'a str,
-    /// A client that waits to be asked sends it when it is first read.
+    /// The request body. The first read sends `100 Continue` if the client expects it.
     pub body: ImageBody,
 }
 
-/// What [`Backups`] answer.
+/// A response from [`Backups`].
 pub enum BackupResponse {
     /// JSON.
     Document(Value),
-    /// Bytes, as they are made.
+    /// A byte stream.
     Stream(ImageBody),
 }
 
 impl Server {
-    /// Who answers for this path, and the rest of it.
+    /// Returns the handler and the remaining path, if this is a backup path.
     pub(in crate::http) fn backups_at<'a>(
         &'a self,
         path: &'a str,

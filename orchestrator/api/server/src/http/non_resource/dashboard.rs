@@ -1,6 +1,6 @@
-//! The page: the files in `web/`, as they are written. They hold nothing of a cluster, so anybody gets them.
+//! Static assets of the dashboard, served unmodified from `web/`. They contain no cluster data and need no authentication.
 //!
-//! All that the page shows it asks of the API, as any client does. Who it is there: [`crate::http::browser`].
+//! The dashboard reads all data through the API. See [`crate::http::browser`] for its authentication.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ use crate::http::response::{self, Reply};
 const HOME: &str = "/page/";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// A browser asks for all behind the first at once, as a stranger, who may have eight requests under way.
+/// After the first file, a browser fetches the rest concurrently. Unauthenticated clients may have eight requests in flight.
 static FILES: [File; 9] = [
     File::new("", "text/html; charset=utf-8", include_bytes!("dashboard/index.html")),
     File::new("page.css", "text/css; charset=utf-8", include_bytes!("dashboard/page.css")),
@@ -30,7 +30,7 @@ static FILES: [File; 9] = [
     File::new("log.js", SCRIPT, include_bytes!("dashboard/log.js")),
 ];
 
-/// Nothing comes from elsewhere or goes there, no text becomes markup (Trusted Types), and no other page holds this one.
+/// Security headers: same-origin traffic only, no string-to-markup conversion (Trusted Types), and no framing.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -48,7 +48,7 @@ struct File {
     name: &'static str,
     form: &'static str,
     content: &'static [u8],
-    /// Made when it is first asked for, and once: strangers ask.
+    /// Computed once on first use, because unauthenticated clients can request it.
     prepared: OnceLock<CompressedAsset>,
 }
 
@@ -57,7 +57,7 @@ struct CompressedAsset {
     packed: Option<Bytes>,
 }
 
-/// A file of the page, or the way there; `None` if something else is asked for.
+/// Serves a dashboard asset or a redirect to it. Returns `None` for other requests.
 pub(in crate::http) fn answer<Body>(request: &Request<Body>) -> Option<Reply> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
@@ -91,7 +91,7 @@ impl File {
             _ => response::bytes(form, self.content),
         };
         let headers = reply.headers_mut();
-        // Weak, as it is the same for both codings.
+        // The ETag is weak because both content encodings share it.
         let weak = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat());
         headers.insert(ETAG, weak.unwrap_or_else(|_| tag.clone()));
         for (name, value) in HEADERS {

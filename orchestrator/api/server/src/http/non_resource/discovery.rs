@@ -1,4 +1,4 @@
-//! What there is: the registry, in the two forms that clients ask for.
+//! API discovery, in the aggregated and legacy formats.
 
 use http::header::{ETAG, VARY};
 use http::{HeaderMap, HeaderValue};
@@ -17,7 +17,7 @@ use crate::status::Status;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Paths that somebody might look at.
+/// Lists the top-level paths.
 pub(in crate::http) fn root(resources: &Resources) -> Reply {
     let groups = resources.group_versions().into_iter().filter(|(group, _)| !group.is_empty());
     let groups = groups.map(|(group, version)| format!("/apis/{group}/{version}"));
@@ -75,7 +75,7 @@ pub(in crate::http) fn answer(
         _ => return Err(Status::no_such_resource()),
     };
     let text = value.to_string();
-    // Servers of metrics have tens of thousands of resources.
+    // Metrics adapters list tens of thousands of resources.
     if !context.memory.grow(text.len()) {
         return Err(Status::busy());
     }
@@ -90,17 +90,17 @@ pub(in crate::http) fn answer(
     Ok(reply)
 }
 
-/// In which form clients want to know what there is.
+/// A discovery format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DiscoveryFormat {
     /// All resources of all groups at once.
     Aggregated,
-    /// A list of groups, and one of resources for each version of them.
+    /// A group list, plus one resource list per group version.
     Legacy(Encoding),
 }
 
 impl DiscoveryFormat {
-    /// The first that the client takes and that there is. Older versions of the aggregated form are none.
+    /// Selects the first supported format that the client accepts. Older aggregated versions are unsupported.
     fn of(headers: &HeaderMap, can_aggregate: bool) -> Result<Self, Status> {
         let aggregated = |entry: &AcceptEntry<'_>| {
             entry.media_type == "application/json"
@@ -191,7 +191,7 @@ fn lists_of(row: &Resource) -> [(&'static str, &Vec<Name>); 2] {
     [("shortNames", &names.short), ("categories", &names.categories)]
 }
 
-/// Streams and proxies have kinds of options, which nobody sends.
+/// Streaming and proxy subresources advertise options kinds, which are never sent.
 fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
     match part.action {
         Action::Exec => "PodExecOptions",
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_form_of_those_that_there_are_wins() {
+    fn first_supported_discovery_format_wins() {
         let of = |accept: &str, can_aggregate| {
             let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
             DiscoveryFormat::of(&headers, can_aggregate).map_err(|status| status.code)

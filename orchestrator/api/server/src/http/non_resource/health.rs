@@ -1,4 +1,4 @@
-//! Whether the server lives and is ready, and what it is.
+//! Health and version endpoints: `/livez`, `/readyz`, `/healthz` and `/version`.
 
 use podium_store::Role;
 use serde_json::{Value, json};
@@ -7,13 +7,13 @@ use crate::http::Server;
 use crate::http::response::{self, Reply};
 use crate::query::Query;
 
-/// What clients take this server for, and what it is.
+/// The Kubernetes version reported to clients, with a Podium suffix.
 pub const GIT_VERSION: &str = "v1.37.0+podium";
 
-/// Whether the store takes new objects. A server without room is ready: everything else works, and it has to be emptied by it.
+/// The storage quota check. A full server stays ready, because everything else works and it is needed to delete objects.
 const ROOM: &str = "room";
 
-/// The answer to `/version`.
+/// Returns the `/version` document.
 #[must_use]
 pub fn version() -> Value {
     json!({
@@ -23,7 +23,7 @@ pub fn version() -> Value {
     })
 }
 
-/// The processor's architecture, by its name in container images.
+/// Returns the CPU architecture as container images name it.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -32,7 +32,7 @@ fn architecture() -> &'static str {
     }
 }
 
-/// Answers `/livez`, `/readyz`, `/healthz`, and one check of them.
+/// Serves `/livez`, `/readyz`, `/healthz` and their individual checks.
 pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Reply {
     let mut parts = name.split('/');
     let which = parts.next().unwrap_or_default();
@@ -49,7 +49,7 @@ pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Rep
     }
 }
 
-/// What is looked at: a server lives as long as it answers; it is ready when its store can serve.
+/// Runs the checks. A server is live if it responds, and ready if its store can serve.
 fn checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
     let mut checks = vec![("ping", true)];
     if !alive_only {

@@ -1,10 +1,9 @@
-//! OpenAPI documents: what fields the kinds have, and what paths there are. In v3 each group has its own; for v2 see [`v2`].
+//! OpenAPI v3 documents, one per group version. See [`v2`] for v2.
 //!
-//! Made from the registry and the schema when asked for, and not kept: a client keeps each under its hash.
+//! Documents are generated on demand from the registry and schemas. Clients cache them by hash, so the server does not.
 //!
-//! The patch operations name the query parameter `fieldValidation`, by which kubectl knows that this server checks fields
-//! itself. They do not list strategic merge patches, although the server takes them: kubectl would compute these from the
-//! documents, and with what it has built in it computes better ones.
+//! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They omit strategic merge
+//! patch although it is supported: kubectl would compute patches from the documents, and its built-in schemas give better ones.
 
 pub(in crate::http) mod v2;
 
@@ -25,7 +24,7 @@ use crate::status::Status;
 
 use super::health::GIT_VERSION;
 
-/// Where the documents are.
+/// Serves the index of documents.
 pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) -> Reply {
     let mut paths = Map::new();
     for Document { group, version, hash } in documents(resources) {
@@ -41,7 +40,7 @@ pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) 
     response::json(&json!({"paths": paths}))
 }
 
-/// One document; under another hash than its own, the client is sent to the right one.
+/// Serves one document, redirecting if the requested hash is stale.
 pub(in crate::http) fn document(
     group: &str,
     version: &str,
@@ -70,7 +69,7 @@ pub(in crate::http) fn document(
     let headers = reply.headers_mut();
     headers.extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
     if context.query.get("hash").is_some() {
-        // What has this hash never changes; without one, the next document may be another.
+        // A document is immutable only when requested by hash.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
     }
     Ok(reply)
@@ -80,7 +79,7 @@ fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// The documents, named once for each registry. None is built for that but those of built-in kinds, once.
+/// Returns the documents' names and hashes, computed once per registry. Only built-in documents are generated for this, once.
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
         let document = |(group, version): (&str, &str)| {
@@ -100,7 +99,7 @@ fn documents(resources: &Resources) -> &[Document] {
     })
 }
 
-/// Of all that this version of Podium puts into documents by itself.
+/// Returns the hash of this release's built-in document content.
 fn built_in_hash() -> &'static str {
     static HASH: OnceLock<String> = OnceLock::new();
     HASH.get_or_init(|| {
@@ -112,7 +111,7 @@ fn built_in_hash() -> &'static str {
     })
 }
 
-/// The whole document. As text from the beginning: a tree of it would take many times the room.
+/// Builds a document directly as text. A JSON tree would need many times the memory.
 fn build(resources: &Resources, group: &str, version: &str) -> String {
     let own = || resources.of_group_version(group, version).map(AsRef::as_ref);
     let paths: Map<String, Value> = own().flat_map(own_paths).collect();
@@ -123,7 +122,7 @@ fn build(resources: &Resources, group: &str, version: &str) -> String {
     )
 }
 
-/// The paths of a resource, with what can be done there.
+/// Returns a resource's paths and operations.
 fn own_paths(row: &Resource) -> Map<String, Value> {
     let mut paths = Map::new();
     let root = format!("/{}", path_of(&row.kind.group, &row.kind.version));
@@ -145,12 +144,12 @@ fn own_paths(row: &Resource) -> Map<String, Value> {
     ];
     let names = [scope, &["name"]].concat();
     paths.insert(format!("{collection}/{{name}}"), item(row, &on_one, &names));
-    // Of what can only be made, most paths have no operation.
+    // For create-only resources, most paths have no operation.
     paths.retain(|_, item| ["get", "post", "put"].iter().any(|method| item.get(method).is_some()));
     paths
 }
 
-/// One path: its operations, and the parts of the path that have to be filled in.
+/// Builds a path item with its operations and path parameters.
 fn item(row: &Resource, operations: &[(&str, Verb)], parameters: &[&str]) -> Value {
     let mut item = Map::new();
     for (method, verb) in operations.iter().filter(|(_, verb)| row.has(*verb)) {

@@ -1,4 +1,4 @@
-//! How others check the cluster's tokens by themselves: the two documents of OpenID Connect Discovery that Kubernetes has.
+//! Service account issuer discovery: the OpenID configuration and JWKS that let external systems verify the cluster's tokens.
 
 use http::HeaderValue;
 use http::header::CACHE_CONTROL;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::http::response::{self, Reply};
 use crate::pipeline::Pipeline;
 
-/// Where the keys are, below the issuer.
+/// JWKS path relative to the issuer.
 const KEYS: &str = "/openid/v1/jwks";
 
 /// `/.well-known/openid-configuration`

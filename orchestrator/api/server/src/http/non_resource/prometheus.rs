@@ -1,4 +1,4 @@
-//! `/metrics`: this server and its store, by the names of kube-apiserver and of etcd, and what the surroundings add.
+//! Prometheus `/metrics` endpoint. Uses kube-apiserver's and etcd's metric names, and includes metrics from the embedding program.
 
 use std::sync::Arc;
 
@@ -19,26 +19,26 @@ use crate::http::response::{self, Reply};
 use crate::pipeline::Pipeline;
 use crate::status::Status;
 
-/// What else a voter knows of the control plane.
+/// A source of additional control plane metrics.
 pub trait ExtraMetrics: Send + Sync {
-    /// Writes it, by this state. May block.
+    /// Writes metrics for this state. May block.
     fn write(&self, page: &mut Exposition, state: &View);
 }
 
 impl Server {
-    /// All of `/metrics`, in pieces.
+    /// Returns the `/metrics` output in chunks.
     ///
     /// # Errors
-    /// When the program is ending.
+    /// Fails during process shutdown.
     pub async fn own_metrics(&self) -> Result<impl Iterator<Item = String> + Send + use<>, Status> {
         let mut page = Exposition::default();
         self.meter.counts.write(&mut page);
         self.turns.write(&mut page);
         let (pipeline, more) = (self.pipeline.clone(), self.more_metrics.get().map(Arc::clone));
-        // Every key of the store is looked at.
+        // This scans every store key.
         let write = move || {
             let state = pipeline.store().local();
-            page.gauge("kubernetes_build_info", "What clients take this server for.");
+            page.gauge("kubernetes_build_info", "Kubernetes version that this server reports.");
             page.count(&[("git_version", GIT_VERSION), ("major", "1"), ("minor", "37")], 1);
             pipeline.outside().webhook_calls.write(&mut page);
             objects(&mut page, &pipeline, &state);
@@ -61,7 +61,7 @@ pub(in crate::http) async fn answer(server: &Server) -> Result<Reply, Status> {
     Ok(marked(response::text_stream(stream::iter(pieces))))
 }
 
-/// Says of a text that it is metrics, of which packing leaves little.
+/// Marks a response as Prometheus text, which compresses well.
 pub(in crate::http) fn marked(mut reply: Reply) -> Reply {
     let form = HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
     reply.headers_mut().insert(CONTENT_TYPE, form);
@@ -70,7 +70,7 @@ pub(in crate::http) fn marked(mut reply: Reply) -> Reply {
 }
 
 fn objects(page: &mut Exposition, pipeline: &Pipeline, state: &View) {
-    page.gauge("apiserver_storage_objects", "Objects in the store.");
+    page.gauge("apiserver_storage_objects", "Number of stored objects.");
     let resources = pipeline.resources();
     for resource in resources.all_stored().filter(|it| it.definition.question.is_none()) {
         let names = resource.stored_as();
@@ -84,24 +84,48 @@ fn store(page: &mut Exposition, pipeline: &Pipeline) {
     let (bytes, quota) = (status.state_bytes as u64, pipeline.store_quota());
     let (leads, learns) = (status.role == Role::Leader, status.role == Role::Learner);
     for (name, value, help) in [
-        ("apiserver_storage_size_bytes", bytes, "Keys and values in the store."),
-        ("etcd_server_has_leader", status.leader.is_some().into(), "Whether it knows who leads."),
-        ("etcd_server_is_leader", leads.into(), "Whether it leads."),
-        ("etcd_server_is_learner", learns.into(), "Whether it follows without a vote."),
+        ("apiserver_storage_size_bytes", bytes, "Size of the store's keys and values in bytes."),
+        (
+            "etcd_server_has_leader",
+            status.leader.is_some().into(),
+            "Whether this member knows a leader.",
+        ),
+        ("etcd_server_is_leader", leads.into(), "Whether this member is the leader."),
+        ("etcd_server_is_learner", learns.into(), "Whether this member is a non-voting learner."),
         (
             "etcd_server_proposals_applied_total",
             status.applied_index,
-            "Applied records of the log.",
+            "Number of applied Raft log entries.",
         ),
-        ("etcd_server_quota_backend_bytes", quota, "What users' objects may take."),
-        ("etcd_mvcc_db_total_size_in_bytes", bytes, "Keys and values in the store."),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", bytes, "The same: nothing is left over."),
-        ("etcd_debugging_mvcc_keys_total", status.keys as u64, "Keys in the store."),
-        ("etcd_debugging_mvcc_current_revision", status.applied.0, "The last revision here."),
-        ("etcd_debugging_mvcc_compact_revision", status.oldest.0, "The oldest that is kept."),
-        ("podium_store_term", status.term, "The term of its vote."),
-        ("podium_store_log_bytes", status.log_bytes, "The log since the last snapshot."),
-        ("podium_store_disk_full", status.disk_full.into(), "Whether the log has no room."),
+        ("etcd_server_quota_backend_bytes", quota, "Storage quota for user objects in bytes."),
+        (
+            "etcd_mvcc_db_total_size_in_bytes",
+            bytes,
+            "Size of the store's keys and values in bytes.",
+        ),
+        (
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            bytes,
+            "Bytes in use, always equal to the total size.",
+        ),
+        ("etcd_debugging_mvcc_keys_total", status.keys as u64, "Number of keys in the store."),
+        (
+            "etcd_debugging_mvcc_current_revision",
+            status.applied.0,
+            "Latest revision applied on this member.",
+        ),
+        ("etcd_debugging_mvcc_compact_revision", status.oldest.0, "Oldest retained revision."),
+        ("podium_store_term", status.term, "Current Raft term of this member."),
+        (
+            "podium_store_log_bytes",
+            status.log_bytes,
+            "Size of the Raft log since the last snapshot in bytes.",
+        ),
+        (
+            "podium_store_disk_full",
+            status.disk_full.into(),
+            "Whether the disk is too full to append to the Raft log.",
+        ),
     ] {
         page.gauge(name, help).count(&[], value);
     }

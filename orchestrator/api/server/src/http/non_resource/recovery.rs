@@ -1,6 +1,6 @@
-//! The way for administrators when nobody leads: how the cluster stands, and to go on without those that are lost.
+//! Quorum loss recovery endpoint. Reports the cluster's state when there is no leader, and continues without the lost voters.
 //!
-//! What is answered, and what is done, is the surroundings'. Who may ask is decided as for every path: here, administrators.
+//! The embedding program implements both. It is authorized like any non-resource URL, which limits it to administrators.
 
 use futures::future::BoxFuture;
 use http::Method;
@@ -10,22 +10,22 @@ use crate::http::RequestContext;
 use crate::http::response::{self, Reply};
 use crate::status::Status;
 
-/// See the module.
+/// Handler for recovery requests.
 pub trait Recovery: Send + Sync {
-    /// The path of requests, which is none of the API's.
+    /// Returns the endpoint's path, which is outside the Kubernetes API.
     fn path(&self) -> &'static str;
 
-    /// The query parameter that names the lost.
+    /// Returns the query parameter that lists the lost voters.
     fn parameter(&self) -> &'static str;
 
-    /// How the cluster stands.
+    /// Reports the cluster's state.
     fn survey(&self) -> BoxFuture<'_, Value>;
 
-    /// Goes on without those that the parameter's value names.
+    /// Recovers the cluster without the `lost` voters.
     fn go_on(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
-/// Answers somebody who may ask.
+/// Handles an authorized recovery request.
 pub(in crate::http) async fn answer(
     recovery: &dyn Recovery,
     context: &RequestContext<'_>,

@@ -1,15 +1,15 @@
-//! Orders to replace the cluster's keys, and what a client needs when they were.
+//! Key and CA rotation endpoints, and client credential renewal.
 //!
-//! | below [`PATH`] | does | for |
+//! | under [`PATH`] | action | requires |
 //! |---|---|---|
-//! | `GET` | says which keys there are | who may have the path |
-//! | `POST /authority?overlapSeconds=…`, `?now=true` | another authority | the same; `now` for an administrator's key |
-//! | `POST /tokens`, `?now=true` | another key for tokens | the same |
-//! | `POST /administrator?request=…` | admits the key of a PKCS#10 request | the same |
-//! | `POST /revocation` | revokes all keys but the caller's | an administrator's key |
-//! | `POST /renewal`, `?request=…` | gives the authority, and a person another certificate | every user |
+//! | `GET` | lists the keys | access to the path |
+//! | `POST /authority?overlapSeconds=…`, `?now=true` | rotates the CA | the same; `now` needs an admin key |
+//! | `POST /tokens`, `?now=true` | rotates the token-signing key | the same |
+//! | `POST /administrator?request=…` | adds the key of a PKCS#10 request | the same |
+//! | `POST /revocation` | revokes all admin keys but the caller's | an admin key |
+//! | `POST /renewal`, `?request=…` | returns the CA and renews a Person's certificate | any user |
 //!
-//! Requests are in base64url. What is done is the surroundings'.
+//! CSRs are base64url-encoded. The embedding program implements the operations.
 
 use std::sync::Arc;
 
@@ -28,47 +28,46 @@ use crate::http::{RequestContext, Server};
 use crate::request_info;
 use crate::status::Status;
 
-/// What the paths begin with.
+/// Path prefix of the rotation endpoints.
 pub(in crate::http) const PATH: &str = "/podium/v1/rotation";
-/// For how long an old authority is trusted if nobody says: people are back from their holidays by then.
+/// Default time for which the old CA stays trusted. Long enough for users to return from vacation.
 const OVERLAP_SECONDS: u32 = 30 * 24 * 3600;
 
-/// Carries orders out.
+/// Executes rotation commands.
 pub trait Rotation: Send + Sync {
-    /// Says which keys there are afterwards.
+    /// Executes a command and returns the resulting keys.
     fn carry_out(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
-/// What somebody wants who may.
+/// An authorized rotation command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RotationRequest {
-    /// Nothing.
+    /// List the keys without changing them.
     Look,
-    /// Another authority.
+    /// Rotate the CA.
     Authority {
-        /// For so many seconds the old one is trusted beside it; `None`: it is dropped now.
+        /// Seconds for which the old CA stays trusted. `None` retires it immediately.
         overlap: Option<u32>,
     },
-    /// Another key for tokens.
+    /// Rotate the token-signing key.
     Tokens {
-        /// Whether all tokens end now.
+        /// Whether to invalidate all existing tokens immediately.
         now: bool,
     },
-    /// One more administrator's key.
+    /// Add an admin key.
     Admit {
-        /// The key.
         key: AdminKey,
-        /// That of who asks, if they have one.
+        /// The caller's admin key, if any.
         asker: Option<AdminKey>,
     },
-    /// No administrator's key but this, by which the order was given.
+    /// Revoke all admin keys except this one, which authenticated the command.
     KeepOnly(AdminKey),
-    /// No change: the newest authority, and nothing else, is the answer; as `authority`, in PEM.
+    /// Return only the newest CA, as PEM in `authority`. Changes nothing.
     Renew,
 }
 
 impl Server {
-    /// Answers a request below [`PATH`].
+    /// Handles a request under [`PATH`].
     pub(in crate::http) async fn rotate(
         &self,
         context: &RequestContext<'_>,
@@ -81,7 +80,7 @@ impl Server {
         if !renews {
             self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         }
-        let nobody = || Status::service_unavailable("this server replaces no keys");
+        let nobody = || Status::service_unavailable("this server does not support key rotation");
         let rotation = self.rotation.get().ok_or_else(nobody)?;
         if renews {
             let mut answer = rotation.carry_out(RotationRequest::Renew).await?;
@@ -100,7 +99,7 @@ impl Server {
         Ok(response::json(&answer))
     }
 
-    /// For the person whom the connection's own certificate names, and for nobody whom somebody is only taken for.
+    /// Renews the certificate of the Person who authenticated the connection, never that of an impersonated user.
     fn renew_person(
         &self,
         context: &RequestContext<'_>,
@@ -112,10 +111,12 @@ impl Server {
         match (self.certifier.get(), user.uid.as_deref(), request(context)?) {
             (Some(certifier), Some(uid), Some(request)) if is_person => {
                 let renewed = certifier.certify_person(&user.name, uid, &request)?;
-                // Asked last: a request that is under way when its root is dropped must not get a certificate of the next.
+                // Check last: a request in flight while its CA is retired must not obtain a certificate from the new CA.
                 match is_vouched_for(leaf, &self.pipeline.store().local()) {
                     true => Ok(Some(renewed)),
-                    false => Err(Status::not_allowed("your certificate's authority was dropped")),
+                    false => Err(Status::not_allowed(
+                        "cannot renew: the CA that signed your certificate was retired",
+                    )),
                 }
             }
             _ => Ok(None),
@@ -132,7 +133,7 @@ fn order(
     match what {
         ("get", "") => Ok(RotationRequest::Look),
         ("post", "/authority") if now && asker.is_none() => Err(Status::not_allowed(
-            "now: that may end your own certificate, so it takes the administrator's key",
+            "now: immediate rotation may invalidate your own certificate, so it requires the administrator's key",
         )),
         ("post", "/authority") => {
             let overlap = context.query.number("overlapSeconds")?.unwrap_or(OVERLAP_SECONDS);
@@ -141,12 +142,15 @@ fn order(
         ("post", "/tokens") => Ok(RotationRequest::Tokens { now }),
         ("post", "/administrator") => {
             let key = request(context)?.and_then(|request| AdminKey::requested(&request));
-            let none =
-                || Status::bad_request("request: no PKCS#10 request that its key has signed");
+            let none = || {
+                Status::bad_request("request: must be a PKCS#10 request signed with its own key")
+            };
             Ok(RotationRequest::Admit { key: key.ok_or_else(none)?, asker })
         }
         ("post", "/revocation") => asker.map(RotationRequest::KeepOnly).ok_or_else(|| {
-            Status::not_allowed("keys are revoked by the one that is to be left, and you have none")
+            Status::not_allowed(
+                "to revoke admin keys, authenticate with the admin key that should remain",
+            )
         }),
         _ => Err(Status::method_not_allowed_on_path()),
     }

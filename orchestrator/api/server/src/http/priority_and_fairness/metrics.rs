@@ -1,11 +1,11 @@
-//! The turns that were taken, by the names of kube-apiserver's metrics.
+//! API Priority and Fairness metrics, with kube-apiserver's names.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use podium_telemetry::{Exposition, Histogram, Series};
 
-/// How long those have waited that began, and how many did not.
+/// Queue wait times and rejection counts.
 pub(super) struct Counts {
     waits: Series<1, Histogram>,
     refusals: Series<2, u64>,
@@ -25,27 +25,30 @@ impl Counts {
         self.refusals.change([level, reason], |count| *count = count.saturating_add(1));
     }
 
-    /// `levels`: as [`crate::priority_and_fairness::Dispatcher::levels`] gives them.
+    /// Writes the metrics. `levels` comes from [`crate::priority_and_fairness::Dispatcher::levels`].
     pub(super) fn write(&self, page: &mut Exposition, levels: &[(Arc<str>, [u64; 3])]) {
         page.counter(
             "apiserver_flowcontrol_dispatched_requests_total",
-            "Requests that have got their seats.",
+            "Number of requests dispatched by flow control.",
         );
         self.waits.each(|labels, waits| page.count(labels, waits.count()));
         page.histogram(
             "apiserver_flowcontrol_request_wait_duration_seconds",
-            "How long they waited for them.",
+            "Time that requests spent queued, in seconds.",
         );
         self.waits.each(|labels, waits| page.times(labels, waits));
         page.counter(
             "apiserver_flowcontrol_rejected_requests_total",
-            "Requests that have got 429 instead.",
+            "Number of requests rejected with 429 by flow control.",
         );
         self.refusals.each(|labels, count| page.count(labels, *count));
         let gauges = [
-            ("apiserver_flowcontrol_nominal_limit_seats", "The seats that are a level's own."),
-            ("apiserver_flowcontrol_current_executing_seats", "The seats that its requests have."),
-            ("apiserver_flowcontrol_current_inqueue_requests", "Its requests that wait."),
+            ("apiserver_flowcontrol_nominal_limit_seats", "Nominal seats of each priority level."),
+            ("apiserver_flowcontrol_current_executing_seats", "Seats in use per priority level."),
+            (
+                "apiserver_flowcontrol_current_inqueue_requests",
+                "Queued requests per priority level.",
+            ),
         ];
         for (place, (name, help)) in gauges.into_iter().enumerate() {
             page.gauge(name, help);

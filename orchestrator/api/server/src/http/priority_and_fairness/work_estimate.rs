@@ -1,4 +1,4 @@
-//! What a request is to flow schemas, and how many seats its work is worth.
+//! Flow control attributes and work estimation (seats) for a request.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -9,12 +9,12 @@ use crate::http::RequestContext;
 use crate::http::route::{ResourcePath, Route};
 use crate::priority_and_fairness::{RequestDigest, RequestTarget};
 
-/// What one seat reads or sends. The widest lists begin at a MiB, which takes some milliseconds to look through.
+/// Bytes scanned or sent per seat. Lists reach the maximum width at 1 MiB, which takes a few milliseconds to scan.
 const SEAT_BYTES: usize = 16 * 1024;
-/// No object is less work than one of this size; so the estimate looks at a thousand at most.
+/// Minimum cost of an object, so the estimate visits at most about a thousand.
 const OBJECT_BYTES: usize = 1024;
 
-/// `None` if it needs no seats.
+/// Returns the attributes for classification, or `None` if the request is exempt.
 pub(super) fn of<'a>(context: &RequestContext<'a>, route: &Route) -> Option<RequestDigest<'a>> {
     let passes_on = |path: &ResourcePath| path.streams() || path.is_proxy() || path.asks_machine();
     if context.user.is_anonymous() || matches!(route, Route::Resource(path) if passes_on(path)) {
@@ -32,7 +32,7 @@ pub(super) fn of<'a>(context: &RequestContext<'a>, route: &Route) -> Option<Requ
     Some(RequestDigest { user: context.user, verb: &asked.verb, about })
 }
 
-/// By what has to be looked through for it; `most` at most.
+/// Estimates seats from the data to scan, capped at `most`.
 pub(super) fn width(
     context: &RequestContext<'_>,
     route: &Route,
@@ -42,7 +42,7 @@ pub(super) fn width(
 ) -> u64 {
     let (Route::Resource(path), query) = (route, &context.query) else { return 1 };
     if path.is_trouble() {
-        // They are found in the pods, above all; those of the whole cluster may be found in any.
+        // Diagnosis mainly scans pods. Cluster-level problems may involve any pod.
         let namespace = Some(path.namespace.as_str()).filter(|it| !["", SYSTEM].contains(it));
         return seats(state, &ObjectKey::prefix(&resources::PODS, namespace), None, most);
     }
@@ -59,7 +59,7 @@ pub(super) fn width(
     if !reads_all || names_one || !path.name.is_empty() {
         return 1;
     }
-    // A page of those that are selected may need a look at all.
+    // One page of a filtered list may require a full scan.
     let is_paged = verb == "list" && fields.is_none() && query.get("labelSelector").is_none();
     let limit =
         query.number::<usize>("limit").ok().flatten().filter(|limit| *limit > 0 && is_paged);
@@ -68,7 +68,7 @@ pub(super) fn width(
     seats(state, &prefix, limit, most)
 }
 
-/// For a look at the objects under a prefix, or at the first of them.
+/// Returns the seats for scanning a prefix, up to `limit` objects.
 fn seats(state: &View, prefix: &str, limit: Option<usize>, most: u64) -> u64 {
     let mut bytes = 0;
     for record in state.range(prefix).take(limit.unwrap_or(usize::MAX)) {

@@ -1,7 +1,7 @@
-//! How many requests there were of each class, and how long they took.
+//! Request counters and latency histograms per label set.
 //!
-//! Nothing is ever forgotten, so the classes have an end. Half of them are kept for built-in kinds and for requests that were carried
-//! out: neither custom kinds that come and go nor somebody who asks for all that he may not can take those.
+//! Series are never removed, so cardinality is capped. Half of the label sets are reserved for executed requests on built-in kinds, so that
+//! CRD churn and forbidden requests cannot exhaust them.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use podium_telemetry::{Exposition, Histogram, OTHER};
 
-/// Each takes half a KiB here, and forty series in Prometheus.
+/// Maximum label sets. Each takes half a KiB here and forty series in Prometheus.
 const MOST_CLASSES: usize = 1000;
-/// In one class. What is behind a proxy answers with any that it likes; those beyond count as their hundred.
+/// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to their hundred.
 const MOST_CODES: usize = 16;
-/// So many classes are one piece of the answer: some 50 KiB.
+/// Label sets per response chunk, about 50 KiB.
 const PIECE_CLASSES: usize = 16;
 
-/// Kubernetes leaves the time of webhooks and queues out of the second, by which its objectives are judged. Here both are all of it.
+/// Kubernetes excludes webhook and queue time from the SLI metric. Here both metrics report total latency.
 const DURATIONS: [&str; 2] =
     ["apiserver_request_duration_seconds", "apiserver_request_sli_duration_seconds"];
 const TOTAL: &str = "apiserver_request_total";
@@ -31,19 +31,18 @@ pub(super) struct RequestLabels {
     pub(super) subresource: &'static str,
     pub(super) scope: &'static str,
     pub(super) verb: &'static str,
-    /// How long these take says nothing of the server.
+    /// Marks long-running requests, whose duration does not reflect server latency.
     pub(super) goes_on: bool,
     pub(super) is_built_in: bool,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(in crate::http) struct Counts(Mutex<CounterState>);
 
 #[derive(Default)]
 struct CounterState {
     classes: BTreeMap<RequestLabels, RequestStats>,
-    /// By [`RequestLabels::kind`].
+    /// In-flight requests, indexed by [`RequestLabels::kind`].
     under_way: [u64; 4],
 }
 
@@ -54,7 +53,7 @@ struct RequestStats {
 }
 
 impl RequestLabels {
-    /// Reads, writes, watches, streams.
+    /// Returns the index for reads, writes, watches or streams.
     fn kind(&self) -> usize {
         match (self.goes_on, self.verb) {
             (false, "GET" | "LIST") => 0,
@@ -87,7 +86,7 @@ impl Counts {
         let mut books = self.books();
         books.under_way[class.kind()] = books.under_way[class.kind()].saturating_sub(1);
         let room = if class.is_built_in && code < 400 { MOST_CLASSES } else { MOST_CLASSES / 2 };
-        // Two classes with the same labels would be one series twice.
+        // Two classes with equal labels would produce a duplicate series.
         let is_timed = !std::mem::take(&mut class.goes_on);
         class.is_built_in = false;
         if books.classes.len() >= room && !books.classes.contains_key(&class) {
@@ -107,26 +106,32 @@ impl Counts {
         tally.times.note(time, u32::from(is_timed));
     }
 
-    /// Writes how many are under way.
+    /// Writes the in-flight gauges.
     pub(in crate::http) fn write(&self, page: &mut Exposition) {
         let [reads, writes, watches, streams] = self.books().under_way;
-        page.gauge("apiserver_current_inflight_requests", "Requests that are being answered.");
+        page.gauge("apiserver_current_inflight_requests", "Number of in-flight requests.");
         page.count(&[("request_kind", "mutating")], writes);
         page.count(&[("request_kind", "readOnly")], reads);
-        page.gauge("apiserver_longrunning_requests", "Watches, logs and proxies that go on.");
+        page.gauge(
+            "apiserver_longrunning_requests",
+            "Number of active watches, log streams and proxy connections.",
+        );
         page.count(&[("component", "apiserver"), ("verb", "CONNECT")], streams);
         page.count(&[("component", "apiserver"), ("verb", "WATCH")], watches);
     }
 
-    /// All that has ended, in pieces that are written when they are wanted: together they may be megabytes.
+    /// Lazily renders the metrics of completed requests in chunks, since they may total megabytes.
     pub(in crate::http) fn pieces(&self) -> impl Iterator<Item = String> + Send + use<> {
         let all: Arc<[(RequestLabels, RequestStats)]> =
             self.books().classes.clone().into_iter().collect();
         once(TOTAL).chain(DURATIONS).flat_map(move |family| {
             let (all, mut head) = (Arc::clone(&all), Exposition::default());
             match family {
-                TOTAL => head.counter(family, "Requests that have ended."),
-                _ => head.histogram(family, "How long they took, without watches and streams."),
+                TOTAL => head.counter(family, "Number of completed requests."),
+                _ => head.histogram(
+                    family,
+                    "Request latency in seconds, excluding watches and streams.",
+                ),
             };
             let firsts = (0..all.len()).step_by(PIECE_CLASSES);
             once(head.into_text()).chain(firsts.map(move |first| piece(family, &all[first..])))
@@ -159,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_without_end_and_refusals_leave_room_for_what_is_built_in() {
+    fn cardinality_cap_reserves_series_for_built_in_kinds() {
         let counts = Counts::default();
         let count = |resource: String, is_built_in, code| {
             let class =

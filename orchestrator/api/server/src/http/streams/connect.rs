@@ -1,4 +1,4 @@
-//! Connections to pods, Services and nodes, as webhooks and policies are asked about them: by their options.
+//! Admission of CONNECT requests to pods, Services and nodes. Webhooks and policies receive the connect options.
 
 use podium_types::object;
 use podium_types::resource::Action;
@@ -9,7 +9,7 @@ use crate::http::{RequestContext, Server};
 use crate::status::Status;
 
 impl Server {
-    /// Asks about the connection that a request wants, of somebody who may have it; `container` is that of an exec or attach.
+    /// Runs admission for an authorized CONNECT request. `container` is the target of an exec or attach.
     pub(super) async fn admit_connection(
         &self,
         context: &RequestContext<'_>,

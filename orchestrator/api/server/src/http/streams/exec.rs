@@ -1,5 +1,4 @@
-//! exec and attach: a program's streams, as clients want them: channels of a WebSocket ([`channels`]), or streams of SPDY
-//! ([`streams`]), which is older.
+//! Pod exec and attach (the remote command protocol), over WebSocket ([`channels`]) or the older SPDY ([`streams`]).
 
 mod channels;
 mod streams;
@@ -69,7 +68,7 @@ impl Server {
         Ok(reply)
     }
 
-    /// A refusal is a session too: clients take any other answer for a server that does not speak their protocol.
+    /// Starts a session. Errors are reported inside the session, because clients treat an HTTP error as an unsupported protocol.
     async fn session(&self, pod: &Value, wanted: ExecRequest, attach: bool) -> ExecSession {
         let session = if attach {
             self.streams.attach(pod, wanted).await
@@ -80,7 +79,7 @@ impl Server {
     }
 }
 
-/// A session that is over before it began.
+/// Returns a session that fails immediately.
 fn refused(status: Status) -> ExecSession {
     let exit = Box::pin(std::future::ready(ExecExit::Failed(status.message)));
     ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit }
@@ -98,7 +97,7 @@ fn size_of(bytes: &[u8]) -> Option<TerminalSize> {
     Some(TerminalSize { columns: size.width, rows: size.height })
 }
 
-/// What the client hears at the end: since the fourth version of the protocols a Status, before it a text if something went wrong.
+/// Returns the final message: a Status from protocol v4 on, and plain error text before that.
 fn ending(exit: ExecExit, protocol: &str) -> Option<String> {
     let failure = |message: String, reason: &str, details: Value| json!({"metadata": {}, "status": "Failure", "message": message, "reason": reason, "details": details});
     let status = match exit {
@@ -128,7 +127,7 @@ mod tests {
     use super::{ExecExit, TerminalSize, ending, size_of};
 
     #[test]
-    fn exit_codes_are_told_as_kubectl_reads_them() {
+    fn exit_codes_use_the_format_kubectl_expects() {
         let v5 = |exit| ending(exit, "v5.channel.k8s.io").expect("a Status");
         let status: Value = serde_json::from_str(&v5(ExecExit::Code(7))).expect("JSON");
         assert_eq!(status["reason"], "NonZeroExitCode");
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read_and_nonsense_is_not() {
+    fn terminal_sizes_parse_and_invalid_ones_are_ignored() {
         let size = TerminalSize { columns: 80, rows: 24 };
         assert_eq!(size_of(br#"{"Width":80,"Height":24}"#), Some(size));
         assert_eq!(size_of(b"{}"), None);

@@ -1,4 +1,4 @@
-//! The log of a container, as the body of an answer or as messages of a WebSocket.
+//! Container logs (`pods/log`), as a response body or WebSocket messages.
 
 mod deleted;
 mod options;
@@ -50,7 +50,7 @@ impl Server {
                         _ => Message::Binary(piece),
                     })
                 };
-                // An empty one tells that it begins, and an error ends it.
+                // An empty message signals the start, and an error ends the stream.
                 let pieces = stream::iter([Ok(Bytes::new())]).chain(pieces.take_until(end));
                 let pieces = pieces.map(piece).take_while(|piece| ready(piece.is_some()));
                 let pieces = pieces.filter_map(ready);

@@ -1,6 +1,6 @@
-//! Requests about a machine itself: its log, its audit log, its report, its config, a new image for it, and images for its containers.
+//! Machine subresources: log, audit log, report, config, OS image upload and container images.
 //!
-//! An image is a hundred times as large as any object, and passed on as it comes: nothing of it is kept here.
+//! Images are a hundred times larger than any object, so they are streamed without buffering.
 
 use std::io;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use crate::http::{RequestContext, Server};
 use crate::machines::{BootLog, ImageArchive, ImageBody, MachineCommand, MachineStreams};
 use crate::status::{self, Status};
 
-/// A config goes to its machine in one frame. Only `cluster.manifests` can make it larger, and they count for a new cluster alone.
+/// A config must fit in one frame. Only `cluster.manifests` can exceed this, and it applies only to a new cluster.
 const CONFIG_BYTES_MAX: usize = 192 * 1024;
-/// How long a config is tried if nothing is said: what cuts a machine off is undone within a minute then.
+/// Default trial period of a config. A change that disconnects the machine is rolled back within a minute.
 const TRIAL_SECONDS: u32 = 40;
 
 impl Server {
@@ -76,7 +76,7 @@ impl Server {
             _ => return self.machine_log(context, &path.name).await,
         };
         if context.query.get("dryRun").is_some() {
-            return Err(Status::bad_request("only a new config has a dry run"));
+            return Err(Status::bad_request("dry run is supported only when applying a config"));
         }
         Ok(response::json(&machines.order(&path.name, order).await?))
     }
@@ -92,10 +92,11 @@ impl Server {
         self.pipeline.object_for_stream(context.user, "update", &target).await?;
         if body.len() > CONFIG_BYTES_MAX {
             return Err(Status::bad_request(format!(
-                "a config that is applied has at most {CONFIG_BYTES_MAX} bytes: leave out cluster.manifests"
+                "an applied config must be at most {CONFIG_BYTES_MAX} bytes: leave out cluster.manifests"
             )));
         }
-        let text = str::from_utf8(&body).map_err(|_| Status::bad_request("a config is text"))?;
+        let text = str::from_utf8(&body)
+            .map_err(|_| Status::bad_request("the config must be UTF-8 text"))?;
         // The machine reports syntax errors.
         for config in yaml_documents(text) {
             VersionGate::check_config(&self.pipeline.store().local(), &path.name, &config)?;
@@ -122,7 +123,7 @@ impl Server {
         };
         self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
         if context.query.get("dryRun").is_some() {
-            return Err(Status::bad_request("only a new config has a dry run"));
+            return Err(Status::bad_request("dry run is supported only when applying a config"));
         }
         let machines = self.reached_machines()?;
         let order = match *context.method {
@@ -139,13 +140,13 @@ impl Server {
         Ok(response::json(&machines.order(&path.name, order).await?))
     }
 
-    /// The way to the machines.
+    /// Returns the machine client.
     pub(in crate::http) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
-        let nobody = || Status::service_unavailable("this server reaches no machines");
+        let nobody = || Status::service_unavailable("this server cannot connect to machines");
         self.machines.get().map(|machines| &**machines).ok_or_else(nobody)
     }
 
-    /// What a machine has said, for somebody who may read it.
+    /// Serves a machine's log to an authorized user.
     pub(super) async fn machine_log(
         &self,
         context: &RequestContext<'_>,
@@ -177,7 +178,7 @@ impl Server {
         Ok(response::json(&status::success(&path.resource.names, &path.name, "")))
     }
 
-    /// Gives a body to `take`, which may refuse it at any time.
+    /// Streams a request body to `take`, which may reject it at any time.
     pub(in crate::http) async fn upload<T, F: Future<Output = Result<T, Status>>>(
         &self,
         context: &RequestContext<'_>,
@@ -190,7 +191,7 @@ impl Server {
         if taken.is_err() {
             let mut upload = upload.lock().await;
             if upload.is_read || !asks_first {
-                // Who is still writing when the connection closes may never read why. Late or not, it is answered then.
+                // Drain the body, with a timeout. A client that is still writing when the connection closes may never see the error.
                 let rest = async { while let Some(Ok(_)) = upload.body.frame().await {} };
                 let _ = timeout(self.clients.limits.body, rest).await;
             }
@@ -199,7 +200,7 @@ impl Server {
     }
 }
 
-/// The body of a request. It is asked for when it is first read (RFC 9110, 10.1.1).
+/// A request body. The first read sends `100 Continue` (RFC 9110, 10.1.1).
 struct Upload {
     body: Incoming,
     is_read: bool,

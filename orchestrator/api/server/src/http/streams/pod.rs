@@ -1,4 +1,4 @@
-//! Requests for a stream of a pod (log, exec, attach, port-forward): whose pod, which container, and who answers.
+//! Dispatcher for pod log, exec, attach and port-forward. Authorizes the request and selects the container.
 
 use http::{Method, Request};
 use hyper::body::Incoming;
@@ -31,7 +31,7 @@ impl Server {
         if reads && context.query.flag("deleted") {
             return self.deleted_log(context, &target).await;
         }
-        // Who may look at everything may run nothing, even if it begins with a GET, as a WebSocket does.
+        // Read-only users must not run commands, even though a WebSocket starts with a GET.
         let verb = if reads { "get" } else { "create" };
         let pod = self.pipeline.object_for_stream(context.user, verb, &target).await?;
         let placed = !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
@@ -52,7 +52,7 @@ impl Server {
     }
 }
 
-/// The container that is meant: the one that is named, or the only one, or the one that the pod names.
+/// Selects the requested container, the only container, or the pod's default container.
 pub(in crate::http) fn container(pod: &Value, asked: Option<&str>) -> Result<String, Status> {
     let names = |field| {
         object::list_at(pod, &["spec", field])
@@ -97,7 +97,7 @@ mod tests {
     use super::container;
 
     #[test]
-    fn the_container_is_the_named_or_the_only_one() {
+    fn container_selection_uses_the_named_or_only_one() {
         let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}], "initContainers": [{"name": "i"}]}});
         assert_eq!(container(&one, None), Ok("a".to_owned()));
         assert_eq!(container(&one, Some("i")), Ok("i".to_owned()));

@@ -24,7 +24,7 @@ use super::{spdy, websocket};
 
 const SPDY: &str = "portforward.k8s.io";
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-/// Who names none speaks them too.
+/// WebSocket channel subprotocols. Also used if the client names none.
 const CHANNELS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 /// A channel's number is a byte, and each port has two.
 const MOST_PORTS: usize = 128;
@@ -36,7 +36,7 @@ struct Target {
 }
 
 impl Target {
-    /// Connects to a port; if that fails, it says so as kubelet does.
+    /// Connects to a port. Errors use the kubelet's wording.
     async fn connect(&self, port: u16) -> Result<Connection, String> {
         let connected = self.streams.connect(&self.pod, port).await;
         connected.map_err(|status| {
@@ -45,11 +45,11 @@ impl Target {
         })
     }
 
-    /// Joins a stream with a connection of its own; `errors` hears why there is none.
+    /// Forwards a stream over a new connection. Connect errors go to `errors`.
     async fn forward(&self, port: u16, input: &mut Input, output: &Output, errors: &Output) {
         match self.connect(port).await {
             Ok(connection) => multiplex::join(input, output, connection).await,
-            // Who is gone needs no reason.
+            // Sending fails only if the client has disconnected.
             Err(why) => drop(errors.send(why.as_bytes()).await),
         }
     }
@@ -93,7 +93,7 @@ impl Server {
     }
 }
 
-/// The ports of a request, each in a parameter of its own or several with commas.
+/// Parses the requested ports from repeated or comma-separated parameters.
 fn ports<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
     let parse = |text: &str| {
         text.parse().ok().filter(|port| *port > 0).ok_or_else(|| {

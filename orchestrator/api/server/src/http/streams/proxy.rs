@@ -1,13 +1,13 @@
-//! Requests that are for a pod, a Service or a node, and are passed on to it: `…/pods/[http:|https:]NAME[:PORT]/proxy/PATH`.
+//! Proxy subresource of pods, Services and nodes: `…/pods/[http:|https:]NAME[:PORT]/proxy/PATH`.
 //!
 //! ```text
-//!  may they? ── Called ──┬─► a pod ─────────────────────────┐
+//!  authorize ── target ──┬─► a pod ─────────────────────────┐
 //!                        ├─► a Service ── its endpoints ────┴─► [`exchange`] ── PodStreams::reach ──► the pod
 //!                        └─► a node ── [`node`]
 //! ```
 //!
-//! A request gets nowhere but to the pod that it names, or to one of the Service's namespace: where that is, its node knows and not
-//! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
+//! A request can reach only the named pod, or a pod in the Service's namespace. The address comes from the pod's node, because users can
+//! write the Pod object. A host-network pod is reached at the node's address, never its loopback.
 
 pub(in crate::http) mod exchange;
 pub(in crate::http) mod html_rewrite;
@@ -35,7 +35,7 @@ use crate::status::Status;
 
 use exchange::ProxyRoute;
 
-/// Whom a path names, and how they are spoken to: `name`, `name:port` or `scheme:name:port`.
+/// A proxy target: `name`, `name:port` or `scheme:name:port`.
 #[derive(Debug, PartialEq, Eq)]
 struct ProxyTarget<'a> {
     tls: bool,
@@ -65,7 +65,7 @@ struct PodPort {
     tls: bool,
 }
 
-/// Where a request goes.
+/// The backend of a proxied request.
 enum ProxyBackend<'a> {
     Pod(PodPort),
     /// The node of this name.
@@ -101,7 +101,7 @@ impl Server {
         }
     }
 
-    /// Who is meant, for somebody who may ask them.
+    /// Authorizes the request and resolves its backend.
     async fn behind<'a>(
         &self,
         context: &RequestContext<'_>,
@@ -109,7 +109,7 @@ impl Server {
     ) -> Result<ProxyBackend<'a>, Status> {
         let verb = verb(context.method).ok_or_else(Status::method_not_allowed_on_path)?;
         if !self.may_scrape(context, path, verb).await {
-            // With scheme and port, as Kubernetes asks: a role can allow one port of one pod.
+            // As in Kubernetes, the authorized name includes scheme and port, so a role can allow one port of one pod.
             self.pipeline.authorize_target(context.user, verb, &path.target()).await?;
         }
         let called = ProxyTarget::parse(&path.name).ok_or_else(|| {
@@ -131,7 +131,7 @@ impl Server {
         }
     }
 
-    /// For a node's metrics `nodes/metrics` is enough, as with a kubelet: `nodes/proxy` reads the logs of all its pods, too.
+    /// As with the kubelet, `nodes/metrics` suffices for metrics. `nodes/proxy` would also expose all pod logs.
     async fn may_scrape(
         &self,
         context: &RequestContext<'_>,
@@ -146,7 +146,8 @@ impl Server {
             && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
     }
 
-    /// A ready pod of a Service. Slices may say anything: only pods of the Service's namespace count, at the addresses that they have.
+    /// Picks a ready pod of a Service. EndpointSlices are untrusted: the pod must be in the Service's namespace and have the listed
+    /// address.
     async fn door_of_service(
         &self,
         service: &Value,
@@ -180,7 +181,7 @@ impl Server {
     }
 }
 
-/// What the authorizer is asked; `None` for methods that are not passed on.
+/// Maps a method to its authorization verb. `None` for methods that are not proxied.
 fn verb(method: &Method) -> Option<&'static str> {
     Some(match *method {
         Method::GET | Method::HEAD => "get",
@@ -188,13 +189,13 @@ fn verb(method: &Method) -> Option<&'static str> {
         Method::PUT => "update",
         Method::PATCH => "patch",
         Method::DELETE => "delete",
-        // Kubernetes has no verb for it, so only those may use it who may do everything.
+        // Kubernetes has no verb for OPTIONS, so it requires permission for all verbs.
         Method::OPTIONS => "",
         _ => return None,
     })
 }
 
-/// The port that is named, or else the first that the pod declares, or the usual one.
+/// Selects the requested port, else the pod's first declared port, else the scheme's default.
 fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> {
     let declared = || {
         let containers = object::list_at(&pod, &["spec", "containers"]);
@@ -205,9 +206,9 @@ fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> 
         "" => u16::try_from(declared().unwrap_or(if called.tls { 443 } else { 80 })).ok(),
         port => port.parse().ok(),
     };
-    let port = port.filter(|port| *port > 0).ok_or_else(|| {
-        Status::bad_request(format!("{:?} is not the number of a port", called.port))
-    })?;
+    let port = port
+        .filter(|port| *port > 0)
+        .ok_or_else(|| Status::bad_request(format!("{:?} is not a port number", called.port)))?;
     if object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty() {
         let name = object::name(&pod);
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
@@ -215,7 +216,7 @@ fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> 
     Ok(PodPort { pod, port, tls: called.tls })
 }
 
-/// Whether somebody is looking at pages. Without a slash behind the root its relative links would lead astray.
+/// Returns true for page loads, whose relative links need a trailing slash after the proxy root.
 fn is_visit(context: &RequestContext<'_>) -> bool {
     matches!(*context.method, Method::GET | Method::HEAD) && !exchange::upgrades(context.headers)
 }
@@ -235,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_schemes_and_ports() {
+    fn proxy_target_parses_scheme_and_port() {
         let called = |tls, name, port| Some(ProxyTarget { tls, name, port });
         for (text, expected) in [
             ("a", called(false, "a", "")),
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_asked_at_the_named_the_declared_or_the_usual_port() {
+    fn pod_port_falls_back_to_declared_then_default() {
         let pod = |ports| json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{}, {"ports": ports}]}});
         let port = |pod, text| {
             let door = door_of_pod(pod, &ProxyTarget::parse(text).expect("a name"));

@@ -1,7 +1,5 @@
-//! SPDY/3.1, the server's end: many streams over one connection, for clients of Kubernetes that know nothing newer.
-//!
-//! Two of them: `kubectl port-forward`, which sends SPDY through a WebSocket, and kubectl up to 1.30, which sends exec, attach
-//! and port-forward over bare SPDY.
+//! SPDY/3.1 server, for Kubernetes clients that still need it: `kubectl port-forward`, which tunnels SPDY through a WebSocket, and kubectl
+//! up to 1.30, which uses plain SPDY for exec, attach and port-forward.
 //!
 //! ```text
 //!  connection ── session ──► frame::Decoder ──► one Stream for each that the client opens
@@ -9,12 +7,11 @@
 //!                    └──────────── frames ◄────────────────────────────────────┘
 //! ```
 //!
-//! Everything here is written by strangers: [`frame`] and [`headers`] do no I/O, take a bounded part of the memory, and
-//! answer nonsense with an error that ends the connection. Left out is what these clients do not use: streams that the
-//! server opens, priorities, and windows, which they neither keep to nor open again.
+//! All input is untrusted. [`frame`] and [`headers`] do no I/O, use bounded memory, and close the connection on malformed input. Features
+//! that these clients do not use are omitted: server-initiated streams, priorities and flow control windows.
 //!
-//! Our own code, because the one published crate is a few months old and serves one project, while this is a few hundred
-//! lines that have to bear anybody's bytes.
+//! It is implemented here because the only published crate is new and serves one project, and these few hundred lines must withstand
+//! arbitrary input.
 
 mod dictionary;
 mod frame;
@@ -38,7 +35,7 @@ pub(super) use session::{Stream, serve};
 
 const PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// Reads what comes in pieces to its end, for the fuzzer.
+/// Decodes all chunks, for the fuzzer.
 pub(in crate::http) fn read_all(pieces: &[&[u8]]) {
     let mut decoder = frame::Decoder::default();
     for piece in pieces {
@@ -52,11 +49,11 @@ pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "SPDY/3.1") && has_word(headers, CONNECTION, "upgrade")
 }
 
-/// Agrees on SPDY with the first protocol in it that the client offers and that is one of ours. Gives the answer, the protocol, and
-/// what becomes of the connection afterwards.
+/// Upgrades to SPDY with the first supported subprotocol that the client offers. Returns the response, the subprotocol and a future of the
+/// connection.
 ///
 /// # Errors
-/// 400 if the client offers none of them.
+/// 400 if no offered subprotocol is supported.
 pub(in crate::http) fn upgrade(
     mut request: Request<Incoming>,
     ours: &[&'static str],

@@ -1,4 +1,4 @@
-//! From a request to a WebSocket (RFC 6455).
+//! WebSocket upgrade and helpers (RFC 6455).
 
 mod channel_encoding;
 
@@ -25,14 +25,14 @@ use crate::status::Status;
 
 use super::multiplex::{LINGER, PIECE_BYTES};
 
-/// Clients send at most 32 KiB of input at a time; this is room enough, and not a way to fill the memory.
+/// Message size limit. Clients send at most 32 KiB at a time.
 const MOST_MESSAGE_BYTES: usize = 1024 * 1024;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// A WebSocket with a client.
 pub(in crate::http) type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// Whether a header that is a list of words has this one.
+/// Returns true if a comma-separated header contains `word`.
 pub(super) fn has_word(headers: &HeaderMap, name: http::header::HeaderName, word: &str) -> bool {
     let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
@@ -43,18 +43,17 @@ pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "websocket") && has_word(headers, CONNECTION, "upgrade")
 }
 
-/// What the client offers, in its order.
+/// Returns the client's subprotocols in its order of preference.
 fn offered(headers: &HeaderMap) -> Vec<&str> {
     let texts =
         headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).map(str::trim).collect()
 }
 
-/// Agrees on one of our protocols and gives the answer, and what becomes of the connection afterwards. An empty name among
-/// ours is for clients that offer none.
+/// Negotiates a subprotocol and returns the response and a future of the socket. An empty name in `ours` matches clients that offer none.
 ///
 /// # Errors
-/// 400 if the request does not ask for a WebSocket, or for no protocol that there is.
+/// 400 if the request is not a WebSocket upgrade or offers no supported subprotocol.
 pub(in crate::http) fn upgrade<B>(
     mut request: Request<B>,
     ours: &[&'static str],
@@ -99,17 +98,17 @@ pub(in crate::http) fn upgrade<B>(
     Ok((reply, protocol, socket))
 }
 
-/// What a client says.
+/// A received message.
 pub(super) enum ClientMessage {
     Bytes(Bytes),
-    /// Nothing for whoever reads the bytes. Pings are answered by the library.
+    /// A control message. The library replies to pings.
     Nothing,
-    /// It closes the socket.
+    /// A close frame.
     End,
 }
 
 impl From<Message> for ClientMessage {
-    /// What is called a text is taken as its bytes: some clients send input of programs so.
+    /// Treats text messages as bytes, because some clients send stdin that way.
     fn from(message: Message) -> Self {
         match message {
             Message::Binary(bytes) => Self::Bytes(bytes),
@@ -120,7 +119,7 @@ impl From<Message> for ClientMessage {
     }
 }
 
-/// Sends messages until there are no more, or the client is gone, which has nothing to say.
+/// Sends all messages, or stops when the client disconnects. Client input is ignored.
 pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = Message>) {
     let (mut sink, mut heard) = socket.split();
     let say = async {
@@ -133,7 +132,7 @@ pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = M
         drop(messages);
         close(sink).await;
     };
-    // That it is gone is heard while there is nothing to say.
+    // Keep reading, to detect a disconnect while idle.
     let hear = async { while let Some(Ok(_)) = heard.next().await {} };
     tokio::select! {
         () = say => {}
@@ -150,8 +149,7 @@ pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
     }
 }
 
-/// The bytes of a socket's binary messages as one stream, wherever they were cut. Empty ones, which kubectl sends, are
-/// nothing in it.
+/// Adapts a socket's binary messages to a byte stream. Skips empty messages, which kubectl sends.
 pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
     let (ours, theirs) = duplex(2 * PIECE_BYTES);
     tokio::spawn(async move {

@@ -1,14 +1,14 @@
-//! Who is woken, what is shared, and what becomes of those who are slow.
+//! Node-scoped watch tests: wakeups, shared batches and slow nodes.
 
 use std::future::poll_fn;
 use std::task::Poll;
 
 use super::*;
 
-/// The reader of a cluster's feeds, which goes on when it is told to.
+/// The shared store reader, stepped manually.
 struct Reader {
     run: BoxFuture<'static, ()>,
-    /// Counts up; a short sleep ends with the next step, a [`REMINDER`] with the next that is long.
+    /// Step counters. A short sleep ends at the next step, and a [`REMINDER`] at the next long step.
     steps: Arc<[AtomicUsize; 2]>,
 }
 
@@ -47,7 +47,7 @@ impl Wake for WakeFlag {
     }
 }
 
-/// Who of these is woken by a change; they are told it then.
+/// Returns which nodes a change wakes, and delivers it to them.
 fn woken<const N: usize>(
     reader: &mut Reader,
     nodes: &mut [Node; N],
@@ -82,7 +82,7 @@ fn held(node: &Node, resource: GroupResource, name: &str) -> Value {
 }
 
 #[test]
-fn a_change_wakes_only_those_whose_share_it_is_of() {
+fn change_wakes_only_affected_nodes() {
     let mut cluster = Cluster::new();
     let mut reader = Reader::new(&cluster);
     let mut nodes =
@@ -106,7 +106,7 @@ fn a_change_wakes_only_those_whose_share_it_is_of() {
 }
 
 #[test]
-fn the_digest_of_a_machine_is_the_way_to_it() {
+fn trimmed_machine_keeps_its_connectivity_fields() {
     let mut cluster = Cluster::new();
     let slot = json!({"version": "1.0.0", "digest": "sha256:1"});
     let digest = json!({
@@ -133,7 +133,7 @@ fn shared(telling: &WatchBatch) -> Vec<*const SharedChanges> {
 }
 
 #[test]
-fn what_all_are_told_is_the_same_bytes_and_a_change_leaves_the_other_pages() {
+fn common_pages_are_shared_and_a_change_rebuilds_only_one() {
     let mut cluster = Cluster::new();
     let mut reader = Reader::new(&cluster);
     let service = |letter: &str| json!({"data": letter.repeat(10_000)});
@@ -157,7 +157,7 @@ fn what_all_are_told_is_the_same_bytes_and_a_change_leaves_the_other_pages() {
 }
 
 #[test]
-fn a_slow_node_begins_anew_and_holds_nobody_up() {
+fn slow_node_resyncs_without_blocking_others() {
     let mut cluster = Cluster::new();
     let mut reader = Reader::new(&cluster);
     let mut slow = Node::new(&cluster.feeds, "n2", NodeDetail::Digests);
@@ -181,7 +181,7 @@ fn a_slow_node_begins_anew_and_holds_nobody_up() {
 }
 
 #[test]
-fn a_voter_that_is_cut_off_does_not_say_that_nothing_happens() {
+fn partitioned_voter_stops_sending_heartbeats() {
     let mut cluster = Cluster::new();
     let mut reader = Reader::new(&cluster);
     reader.step();
@@ -197,7 +197,7 @@ fn a_voter_that_is_cut_off_does_not_say_that_nothing_happens() {
 }
 
 #[test]
-fn random_histories_leave_each_node_with_exactly_its_share() {
+fn random_histories_leave_each_node_with_exactly_its_scope() {
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     let mut draw = move |below: u64| {
         random ^= random << 13;

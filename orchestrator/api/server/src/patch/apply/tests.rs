@@ -1,4 +1,4 @@
-//! Applying, beside a model that knows only which value stands at which path and who owns the path.
+//! Server-side apply tests against a reference model that tracks only each path's value and owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ fn with_spec(spec: Value) -> Value {
     json!({"apiVersion": "example.org/v1", "kind": "Widget", "metadata": metadata, "spec": spec})
 }
 
-/// What stands at each path that can have an owner.
+/// Returns the value at each ownable path.
 fn leaves(object: &Value) -> BTreeMap<String, Value> {
     let mut leaves = BTreeMap::new();
     for (name, value) in object["spec"].as_object().into_iter().flatten() {
@@ -75,7 +75,7 @@ impl Model {
         owners.insert(owner.clone());
     }
 
-    /// An item goes with all that is in it.
+    /// Removes a path and everything below it.
     fn remove(&mut self, path: &str) {
         let is_below = |other: &str| other == path || other.starts_with(&format!("{path}."));
         self.values.retain(|other, _| !is_below(other));
@@ -129,7 +129,7 @@ impl Model {
     }
 }
 
-/// What is owned, without maps and lists themselves: the model has none.
+/// Returns owned paths, excluding maps and lists themselves, which the model does not track.
 fn owned(managers: &Managers) -> BTreeMap<Owner, BTreeSet<String>> {
     let containers = [".spec", ".spec.map", ".spec.set", ".spec.list"];
     let leaf = |path: &String| !containers.contains(&path.as_str());
@@ -199,7 +199,7 @@ fn deeds() -> impl Strategy<Value = Vec<Operation>> {
 
 proptest! {
     #[test]
-    fn applying_follows_the_model(deeds in deeds()) {
+    fn apply_matches_the_reference_model(deeds in deeds()) {
         let definition = widget();
         let kind = definition.forms[0].kind.clone();
         let (mut live, mut managers, mut model) = (with_spec(json!({})), Managers::default(), Model::default());
@@ -256,7 +256,7 @@ fn config_maps() -> &'static ResourceDefinition {
 }
 
 #[test]
-fn kubectl_takes_over_what_it_has_applied_from_its_side() {
+fn kubectl_migrates_from_client_side_apply() {
     let definition = config_maps();
     let last = config_map(json!({"a": "1", "b": "1", "c": "1"}));
     let mut live = config_map(json!({"a": "1", "b": "1", "c": "2"}));
@@ -280,7 +280,7 @@ fn kubectl_takes_over_what_it_has_applied_from_its_side() {
 }
 
 #[test]
-fn items_keep_the_order_that_is_said_and_others_stay_where_they_were() {
+fn applied_list_order_is_kept_and_other_items_stay() {
     let definition = widget();
     let items = |names: &str| -> Vec<Value> {
         names.chars().map(|name| json!({"name": name.to_string()})).collect()

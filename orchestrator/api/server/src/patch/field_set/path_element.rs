@@ -1,24 +1,24 @@
-//! Steps on the way to a field, as they are spelled in FieldsV1.
+//! FieldsV1 path elements.
 
 use podium_types::schema::ItemKey;
 use serde_json::{Map, Value};
 
-/// To the field of that name.
+/// Returns the element for a named field.
 pub(in crate::patch) fn field(name: &str) -> String {
     format!("f:{name}")
 }
 
-/// To a value of a set.
+/// Returns the element for a set value.
 pub(in crate::patch) fn value(value: &Value) -> String {
     format!("v:{value}")
 }
 
-/// To an item of a list with these keys. Who leaves out a key that has no default has an item without it.
+/// Returns the element for a keyed list item. A missing key without a default is omitted.
 pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
     keyed(keys, |name| item.get(name))
 }
 
-/// The same for an item of which only some fields are known.
+/// Returns the element for a list item whose keys come from a lookup function.
 pub(super) fn keyed<'a>(keys: &'a [ItemKey], said: impl Fn(&str) -> Option<&'a Value>) -> String {
     let mut step = "k:{".to_owned();
     for key in keys {
@@ -31,7 +31,7 @@ pub(super) fn keyed<'a>(keys: &'a [ItemKey], said: impl Fn(&str) -> Option<&'a V
     step
 }
 
-/// Reads a step of somebody else's, and spells it as it is spelled here.
+/// Parses and normalizes a client-supplied element.
 pub(super) fn read(text: String) -> Option<String> {
     let (kind, rest) = text.split_at_checked(2)?;
     match kind {
@@ -49,7 +49,7 @@ pub(super) fn read(text: String) -> Option<String> {
     }
 }
 
-/// For people: `.spec`, `[name="c"]`, `[="x"]`, `[0]`.
+/// Formats an element for display: `.spec`, `[name="c"]`, `[="x"]`, `[0]`.
 pub(in crate::patch) fn shown(step: &str) -> String {
     let (kind, rest) = step.split_at_checked(2).unwrap_or_default();
     match kind {

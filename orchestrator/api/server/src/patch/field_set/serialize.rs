@@ -1,6 +1,6 @@
-//! Tells in FieldsV1 which fields an object has: one pass over its JSON, which may be bytes or in memory.
+//! Single-pass FieldsV1 generator for serialized or in-memory JSON objects.
 //!
-//! This stands in the way of every object that is read whose managers are kept briefly, so it makes text, and no tree.
+//! It runs on every read of an object with compact managed fields, so it emits text instead of building a tree.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::path_element;
 
-/// Fields of metadata that belong to nobody: they say which object it is, or the server writes them.
+/// Metadata fields that cannot be owned, because they identify the object or are set by the server.
 pub(in crate::patch) const NOBODYS: [&str; 11] = [
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -29,25 +29,25 @@ pub(in crate::patch) const NOBODYS: [&str; 11] = [
     "uid",
 ];
 
-/// Who comes to own fields by an object.
+/// The operation that determines ownership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::patch) enum ManagerOperation {
-    /// Somebody who applies it: they own what they say.
+    /// Apply: the manager owns the fields that it specifies.
     Said,
-    /// Somebody who writes it whole: they also own that there are maps and lists.
+    /// Update: the manager also owns the maps and lists themselves.
     Written,
 }
 
 /// The fields of an object, as FieldsV1.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::patch) struct SerializedFields {
-    /// All but the status, if that is written apart.
+    /// All fields except those of the status subresource.
     pub(in crate::patch) main: String,
-    /// The status, if it is written apart.
+    /// The fields of the status subresource, if there is one.
     pub(in crate::patch) status: String,
 }
 
-/// Tells the fields of an object of a kind. `apart`: whether its status is written apart.
+/// Generates an object's field sets. `apart` is true if its kind has a status subresource.
 pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
     kind: &Kind,
     apart: bool,
@@ -61,7 +61,7 @@ pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
     Ok(told)
 }
 
-/// Tells the fields of a value that is written to a place, in a list or a map (`entry`) or another object.
+/// Generates the field set of a written value. `entry` is true inside a list or map.
 pub(super) fn tell_value(place: Cursor<'_>, entry: bool, value: &Value) -> Option<String> {
     let mut out = String::new();
     let manner = ManagerOperation::Written;
@@ -101,7 +101,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     }
 }
 
-/// A name in an object, copied only if it has to be.
+/// An object key, borrowed where possible.
 struct Key<'de>(Cow<'de, str>);
 
 impl<'de> Deserialize<'de> for Key<'de> {
@@ -126,12 +126,12 @@ impl<'de> Deserialize<'de> for Key<'de> {
     }
 }
 
-/// Writes what is in a value: `{}`, or its parts in braces. Gives whether there was anything to say.
+/// Writes a value's field set: `{}` or its children. Returns whether it wrote anything.
 struct Seed<'o, 'a> {
     place: Cursor<'a>,
-    /// Whether it stands in a map or a list, and so is a part of its own.
+    /// Whether the value is a map or list entry, and so a member itself.
     entry: bool,
-    /// For an item of a list: by what it is told apart. Its step is written in front of it.
+    /// The merge keys of a list item. Its path element is written before it.
     keys: Option<&'a [ItemKey]>,
     metadata: bool,
     manner: ManagerOperation,
@@ -139,7 +139,7 @@ struct Seed<'o, 'a> {
 }
 
 impl<'a> Seed<'_, 'a> {
-    /// Writes a step to a field and what is behind it, or nothing. What it stands in begins at `start`.
+    /// Writes a field's path element and children, if any. The parent starts at `start`.
     fn behind<'de, A: MapAccess<'de>>(
         self,
         name: &str,
@@ -161,7 +161,7 @@ impl<'a> Seed<'_, 'a> {
         Seed { place, entry, keys: None, metadata: false, manner, out }
     }
 
-    /// Opens braces; gives where, and whether the container itself is said.
+    /// Opens a container. Returns its offset and whether it is a member itself.
     fn open(&mut self) -> (usize, bool) {
         let start = self.out.len();
         let is_struct = self.place.parts() == Granularity::Fields;
@@ -170,7 +170,7 @@ impl<'a> Seed<'_, 'a> {
         (start, itself)
     }
 
-    /// Closes them. `empty`: what is said of a container that has nothing in it.
+    /// Closes a container. If it has no content, `empty` holds whether it is a member.
     fn close(self, (start, itself): (usize, bool), empty: Option<bool>) -> bool {
         if let Some(said) = empty {
             self.out.truncate(start);
@@ -266,7 +266,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
             }
             empty = false;
         }
-        // To say that a list is empty says nothing about the items of others.
+        // Applying an empty list makes no claim on other managers' items.
         let said = self.entry || self.manner == ManagerOperation::Written;
         Ok(self.close(open, empty.then_some(said)))
     }
@@ -319,7 +319,7 @@ fn push_comma(out: &mut String, start: usize) {
     }
 }
 
-/// `"f:name":`, behind a comma if it is not the first in the braces at `start`.
+/// Writes `"f:name":`, after a comma unless it is first in the container at `start`.
 fn push_name(out: &mut String, start: usize, name: &str) {
     push_comma(out, start);
     if name.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_pod_are_those_that_kubernetes_tells() {
+    fn pod_field_set_matches_kubernetes() {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": "p", "uid": "u", "generateName": "p-", "labels": {"a\"b": "1"},
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_says_nothing_has_no_fields() {
+    fn empty_object_has_no_fields() {
         let bare = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c", "finalizers": []}});
         assert_eq!(told("ConfigMap", ManagerOperation::Said, &bare), (json!({}), json!({})));
         let empty = json!({"metadata": {"name": "c"}, "data": {}});

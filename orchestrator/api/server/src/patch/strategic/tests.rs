@@ -47,7 +47,7 @@ fn items_are_merged_by_their_key() {
 }
 
 #[test]
-fn a_removed_container_goes_with_its_directive() {
+fn delete_directive_removes_a_container() {
     let list = containers(json!({
         "$setElementOrder/containers": [{"name": "web"}],
         "containers": [{"name": "log", "$patch": "delete"}],
@@ -75,14 +75,14 @@ fn nested_lists_follow_their_own_keys() {
 }
 
 #[test]
-fn the_order_can_be_set_for_items_that_do_not_change() {
+fn element_order_applies_to_unchanged_items() {
     let list =
         containers(json!({"$setElementOrder/containers": [{"name": "log"}, {"name": "web"}]}));
     assert_eq!(names(&list), ["log", "web"]);
 }
 
 #[test]
-fn an_item_that_the_order_does_not_name_keeps_its_neighbours() {
+fn item_missing_from_element_order_keeps_its_position() {
     let object = json!({"spec": {"containers": [{"name": "a"}, {"name": "other"}, {"name": "b"}]}});
     let patch = json!({"spec": {"$setElementOrder/containers": [{"name": "a"}, {"name": "new"}, {"name": "b"}], "containers": [{"name": "new"}]}});
     let pod = apply("Pod", &object, &patch).expect("a good patch");
@@ -96,7 +96,7 @@ fn lists_without_a_key_are_replaced() {
 }
 
 #[test]
-fn a_directive_replaces_a_list_or_an_object() {
+fn replace_directive_replaces_a_list_or_object() {
     let list = containers(json!({"containers": [{"name": "one"}, {"$patch": "replace"}]}));
     assert_eq!(names(&list), ["one"]);
     let labels = patched(json!({"metadata": {"labels": {"$patch": "replace", "b": "2"}}}));
@@ -132,7 +132,7 @@ fn sets_grow_and_shrink() {
 }
 
 #[test]
-fn nulls_take_fields_away() {
+fn null_deletes_a_field() {
     let without = patched(
         json!({"spec": {"replicas": null}, "metadata": {"labels": {"a": null, "b": null}}}),
     );
@@ -143,7 +143,7 @@ fn nulls_take_fields_away() {
 }
 
 #[test]
-fn senseless_directives_are_refused() {
+fn invalid_directives_are_rejected() {
     for patch in [
         json!({"spec": {"$patch": "sideways"}}),
         json!({"spec": {"template": {"spec": {"containers": [{"image": "no name"}]}}}}),
@@ -182,7 +182,7 @@ fn difference(from: &Value, to: &Value) -> Value {
 
 proptest! {
     #[test]
-    fn the_difference_of_two_lists_leads_from_one_to_the_other(from in item_list(), to in item_list()) {
+    fn diff_patch_transforms_one_list_into_the_other(from in item_list(), to in item_list()) {
         let object = json!({"spec": {"containers": from.clone()}});
         let patch = difference(&from, &to);
         let result = apply("Pod", &object, &patch).expect("a good patch");

@@ -1,8 +1,8 @@
-//! What no webhook and no policy is asked about.
+//! Requests that bypass admission webhooks and policies:
 //!
-//! Their own kinds, so that one that is broken can be taken away. Who may sign in and what is written down, which no webhook of Kubernetes
-//! can change either. And what the cluster notes by itself of who lives and what runs where: a webhook is a pod, and comes back only if
-//! that goes on without it.
+//! - Admission configuration itself, so that a broken webhook can be removed.
+//! - Authentication and audit configuration, which webhooks cannot affect in Kubernetes either.
+//! - The cluster's own liveness and placement writes. A webhook runs in a pod, and cannot recover if these depend on it.
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, object};
@@ -19,12 +19,11 @@ const NOTES: [GroupResource; 7] = [
     resources::EVENTS,
 ];
 
-/// Who takes pods from nodes that are dead or too full. All that is to be done about a node waits behind the first, and all pods that have
-/// none behind the second.
+/// Controllers that evict pods from dead or full nodes. Blocking the first would stall all node handling, and blocking the second all
+/// unscheduled pods.
 const MOVERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 
-/// See the module.
 pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     let resource = review.resource.stored_as();
     if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
@@ -37,7 +36,7 @@ pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
         return false;
     }
     if *resource == resources::PODS {
-        // Its deletion was admitted when it began.
+        // The deletion was already admitted when it started.
         let has_ended = review.operation == Operation::Delete
             && review.old.and_then(object::deletion_timestamp).is_some();
         let is_moved = MOVERS.contains(&review.user.name.as_str());

@@ -2,20 +2,20 @@
 
 use std::str::FromStr;
 
-/// How little pods may ask of a machine. Each level has the rules of the one before.
+/// A Pod Security level. Each includes the rules of the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// They may ask for everything.
+    /// Unrestricted.
     #[default]
     Privileged,
-    /// Nothing by which a pod is known to get hold of the machine.
+    /// Prevents known privilege escalations.
     Baseline,
-    /// What pods should do with: no root, no rights, few sorts of volumes.
+    /// Hardened: no root, no privileges, and few volume types.
     Restricted,
 }
 
 impl Level {
-    /// As labels and the machine config have it.
+    /// Returns the name used in labels and the machine config.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -1,27 +1,27 @@
-//! Who changes an object is asked once. If any of them did, there is a second round: for the stages that are built in, and for those
-//! with `reinvocationPolicy: IfNeeded` behind whom it was changed.
+//! Reinvocation of mutating admission. If a webhook or policy mutates the object, a second round runs the built-in plugins, and those with
+//! `reinvocationPolicy: IfNeeded` whose output was later changed.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// See the module. Names are of whoever is asked, and no two have the same.
+/// Reinvocation state, keyed by unique webhook or policy name.
 #[derive(Debug, Default)]
 pub struct Reinvocation {
     is_second: bool,
     has_changed: bool,
-    /// The object as each left it who wants to be asked again.
+    /// The first-round output of each reinvocable webhook or policy.
     left: BTreeMap<String, Value>,
 }
 
 impl Reinvocation {
-    /// Whether somebody is to be asked now, if the request is for them.
+    /// Returns true if the named webhook or policy should run in this round.
     #[must_use]
     pub fn is_due(&self, name: &str, object: &Value) -> bool {
         !self.is_second || self.left.get(name).is_some_and(|left| left != object)
     }
 
-    /// Notes that somebody who wants to be asked again has been asked, and what they left.
+    /// Records the output of a reinvocable webhook or policy.
     pub fn ask_again(&mut self, name: &str, object: &Value) {
         if !self.is_second {
             self.left.insert(name.to_owned(), object.clone());
@@ -32,7 +32,7 @@ impl Reinvocation {
         self.has_changed = true;
     }
 
-    /// Ends a round, and says whether there is another.
+    /// Finishes a round and returns true if another is needed.
     pub(crate) fn goes_on(&mut self) -> bool {
         self.has_changed && !std::mem::replace(&mut self.is_second, true)
     }

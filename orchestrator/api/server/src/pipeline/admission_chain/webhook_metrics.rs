@@ -1,4 +1,4 @@
-//! What has come of the calls of webhooks, by the names of kube-apiserver's metrics.
+//! Admission webhook metrics, with kube-apiserver's names.
 
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ pub(crate) enum WebhookResult {
     FailedClosed,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub struct WebhookMetrics {
     times: Series<4, Histogram>,
@@ -64,17 +63,17 @@ impl WebhookMetrics {
     pub(crate) fn write(&self, page: &mut Exposition) {
         page.histogram(
             "apiserver_admission_webhook_admission_duration_seconds",
-            "How long webhooks took.",
+            "Admission webhook latency in seconds.",
         );
         self.times.each(|labels, times| page.times(labels, times));
         page.counter(
             "apiserver_admission_webhook_rejection_count",
-            "Requests that they have refused, or failed.",
+            "Number of requests that an admission webhook rejected or failed.",
         );
         self.rejections.each(|labels, count| page.count(labels, *count));
         page.counter(
             "apiserver_admission_webhook_fail_open_count",
-            "How often one has failed and was passed over.",
+            "Number of admission webhook calls that failed open.",
         );
         self.passed_over.each(|labels, count| page.count(labels, *count));
     }

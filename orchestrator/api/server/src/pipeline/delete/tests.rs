@@ -32,7 +32,7 @@ fn marked(step: Step) -> Value {
 }
 
 #[test]
-fn a_running_pod_gets_the_time_it_asks_for() {
+fn running_pod_gets_its_grace_period() {
     let pod = marked(plan(pods(), &running(), &DeleteOptions::default(), now()));
     assert_eq!(pod["metadata"]["deletionTimestamp"], "2026-11-21T10:00:10Z");
     assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], 10);
@@ -44,7 +44,7 @@ fn a_running_pod_gets_the_time_it_asks_for() {
 }
 
 #[test]
-fn a_second_deletion_can_only_be_sooner() {
+fn second_delete_can_only_shorten_the_grace_period() {
     let pod = marked(plan(pods(), &running(), &grace(60), now()));
     let later = now() + jiff::SignedDuration::from_secs(20);
     let sooner = marked(plan(pods(), &pod, &grace(5), later));
@@ -53,7 +53,7 @@ fn a_second_deletion_can_only_be_sooner() {
 }
 
 #[test]
-fn a_pod_that_does_not_run_goes_at_once() {
+fn non_running_pod_is_removed_immediately() {
     let mut pending = running();
     pending["spec"].as_object_mut().expect("a spec").remove("nodeName");
     let mut ended = running();
@@ -90,7 +90,7 @@ fn propagation_is_a_finalizer() {
 }
 
 #[test]
-fn a_namespace_is_emptied_before_it_goes() {
+fn namespace_is_emptied_before_removal() {
     let namespaces = kinds::stored(&resources::NAMESPACES).expect("served");
     let object = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
     let mut going = marked(plan(namespaces, &object, &DeleteOptions::default(), now()));
@@ -101,7 +101,7 @@ fn a_namespace_is_emptied_before_it_goes() {
 }
 
 #[test]
-fn options_that_contradict_each_other_are_refused() {
+fn conflicting_delete_options_are_rejected() {
     let refused = |options: Value| DeleteOptions::from_object(&options).expect_err("refused").code;
     assert_eq!(refused(json!({"propagationPolicy": "Sideways"})), 422);
     assert_eq!(refused(json!({"propagationPolicy": "Orphan", "orphanDependents": true})), 422);

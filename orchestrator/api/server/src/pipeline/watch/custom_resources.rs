@@ -1,5 +1,4 @@
-//! A watch of custom objects: they may have to be converted before anybody can say whether they are meant, and it ends with the
-//! version that it is of.
+//! Watches of custom resources. Objects may need conversion before selectors apply, and the watch ends when its CRD version changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,15 +14,14 @@ use crate::pipeline::read::Selection;
 use crate::registry::definition_key;
 use crate::status::Status;
 
-/// Changes that are there already are converted together, up to so much. It is kept until the client has read it.
+/// Size limit for a batch of changes converted together. The batch is held until the client reads it.
 const TOGETHER_BYTES: usize = 64 * 1024;
 
-/// See the module.
 pub(super) struct CustomResourceWatch {
     pipeline: Pipeline,
     converter: Converter,
     definition: Watch,
-    /// Kept here, so that whoever waits for it may give up and come again.
+    /// The in-flight conversion, stored here for cancel safety.
     converting: Option<BoxFuture<'static, Result<VecDeque<WatchEvent>, Status>>>,
     ready: VecDeque<WatchEvent>,
 }
@@ -42,12 +40,12 @@ impl CustomResourceWatch {
         })
     }
 
-    /// Whether events are on their way that a bookmark must not overtake.
+    /// Returns true if events are pending that a bookmark must not overtake.
     pub(super) fn is_behind(&self) -> bool {
         self.converting.is_some() || !self.ready.is_empty()
     }
 
-    /// Waits until the events of all changes that were taken are out; gives the next of them.
+    /// Waits for the pending conversion and returns its next event, if any.
     pub(super) async fn due(&mut self) -> Result<Option<WatchEvent>, Status> {
         if let Some(converting) = &mut self.converting {
             let converted = converting.await;
@@ -60,16 +58,16 @@ impl CustomResourceWatch {
         Ok(self.ready.pop_front())
     }
 
-    /// Waits for changes, or for word of the definition; gives whether the watch goes on.
+    /// Waits for changes or a CRD update. Returns false if the watch must end.
     pub(super) async fn take(&mut self, changes: &mut Changes) -> Result<bool, Status> {
-        // By a schema that is gone, objects would be shown without what they have gained since.
+        // An outdated schema would prune fields added since.
         let resources = self.pipeline.resources();
         let present = resources.custom(self.converter.into.stored_as());
         if present.is_some_and(|kind| !kind.has(&self.converter.into)) {
             return Ok(false);
         }
         let first = match present {
-            // Who watches a kind that has gone is told first that its objects have.
+            // When the CRD is deleted, deliver its objects' deletions first.
             None => match changes.next().now_or_never() {
                 Some(change) => change?,
                 None => return Ok(false),
@@ -82,7 +80,7 @@ impl CustomResourceWatch {
             }
         };
         let (mut bytes, mut taken) = (first.bytes(), vec![first]);
-        // An error comes again at the next call.
+        // An error ignored here recurs on the next call.
         while bytes < TOGETHER_BYTES
             && !changes.must_announce()
             && let Some(Ok(change)) = changes.next().now_or_never()
@@ -117,7 +115,7 @@ async fn events(
     Ok(events)
 }
 
-/// The sides of a change that are shown, or looked into.
+/// Returns the sides of a change that are needed for output or matching.
 fn needed<'a>(
     selection: &Selection,
     change: &'a mut Change,

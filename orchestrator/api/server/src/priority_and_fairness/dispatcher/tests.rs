@@ -1,4 +1,4 @@
-//! The hall by stories, and by whatever may happen in it.
+//! Scenario and property tests of the flow control dispatcher.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const QUEUES: LevelConfig = LevelConfig {
     length: 1000,
 };
 
-/// A hall whose levels are called by their numbers. With a hand of one, a flow's number is its queue.
+/// A dispatcher with numbered levels. With a hand size of one, a flow's number is its queue index.
 struct Scenario {
     hall: Dispatcher,
     now: Duration,
@@ -48,12 +48,12 @@ impl Scenario {
         (ticket, entry)
     }
 
-    /// How many of so many narrow ones are seated at once.
+    /// Submits `count` single-seat requests and returns how many are seated immediately.
     fn crowd(&mut self, level: usize, count: usize) -> usize {
         (0..count).filter(|_| self.enter(level, 0, 1).1 == DispatchResult::Seated).count()
     }
 
-    /// The oldest that sits is done after so long for its flow; gives that flow.
+    /// Completes the oldest seated request after its flow's duration, and returns the flow.
     fn finish(&mut self, micros: impl Fn(u64) -> u64) -> u64 {
         let ticket = *self.hall.seated.keys().next().expect("somebody sits");
         let flow = self.claims[ticket.0 as usize].flow;
@@ -64,7 +64,7 @@ impl Scenario {
 }
 
 #[test]
-fn a_newcomer_goes_before_the_backlog_of_another_flow() {
+fn new_flow_overtakes_another_flows_backlog() {
     let mut story = Scenario::new(1, &[QUEUES]);
     story.crowd(0, 100);
     story.enter(0, 1, 1);
@@ -72,7 +72,7 @@ fn a_newcomer_goes_before_the_backlog_of_another_flow() {
 }
 
 #[test]
-fn a_full_queue_refuses_its_own_flow_only_and_nobody_who_was_in() {
+fn full_queue_rejects_only_new_requests_of_its_flow() {
     let mut story = Scenario::new(1, &[LevelConfig { hand: 2, length: 3, ..QUEUES }]);
     let entries: Vec<DispatchResult> = (0..8).map(|_| story.enter(0, 0, 1).1).collect();
     assert_eq!(
@@ -85,7 +85,7 @@ fn a_full_queue_refuses_its_own_flow_only_and_nobody_who_was_in() {
 }
 
 #[test]
-fn large_lists_run_one_at_a_time_and_small_requests_go_past_them() {
+fn large_lists_run_serially_and_small_requests_overtake() {
     let mut story = Scenario::new(32, &[QUEUES, LevelConfig { lendable_percent: 100, ..QUEUES }]);
     let lists = [0, 1, 2].map(|flow| story.enter(0, flow, 1000));
     assert_eq!(
@@ -99,7 +99,7 @@ fn large_lists_run_one_at_a_time_and_small_requests_go_past_them() {
 }
 
 #[test]
-fn a_level_borrows_what_others_lend_and_they_never_wait_for_it() {
+fn levels_borrow_seats_without_delaying_the_lender() {
     let lender = LevelConfig { lendable_percent: 50, ..QUEUES };
     let mut story = Scenario::new(20, &[QUEUES, lender]);
     assert_eq!(story.crowd(0, 30), 15);
@@ -110,7 +110,7 @@ fn a_level_borrows_what_others_lend_and_they_never_wait_for_it() {
 }
 
 #[test]
-fn seats_that_are_not_worked_on_go_to_those_who_wait() {
+fn idle_seats_are_reclaimed_for_queued_requests() {
     let mut story = Scenario::new(2, &[QUEUES]);
     let [working, idle, first, second] = [(); 4].map(|()| story.enter(0, 0, 1).0);
     story.hall.work(working, true);
@@ -208,14 +208,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_hand_has_different_queues_of_the_level(flow: u64, queues in 1..200_u64, hand in 1..9_u64) {
+    fn shuffle_sharding_deals_distinct_queues(flow: u64, queues in 1..200_u64, hand in 1..9_u64) {
         let dealt: BTreeSet<u64> = deal(flow, queues, hand).into_iter().collect();
         prop_assert_eq!(dealt.len() as u64, hand.min(queues));
         prop_assert!(dealt.iter().all(|it| *it < queues));
     }
 
     #[test]
-    fn seats_are_bounded_nobody_is_forgotten_and_nothing_is_left(
+    fn seats_are_bounded_without_starvation_or_leaks(
         seats in 1..24_u64,
         levels in prop::collection::vec(terms(), 1..4),
         happenings in prop::collection::vec(happening(), 0..120),
@@ -235,9 +235,9 @@ proptest! {
         prop_assert!(story.hall.levels.values().all(|it| it.used == 0 && it.queues_in_memory() == 0));
     }
 
-    /// However much each has waiting, and however long its requests take.
+    /// Fairness holds regardless of backlog size and request duration.
     #[test]
-    fn flows_that_always_wait_get_the_same_time(
+    fn backlogged_flows_get_equal_time(
         flows in prop::collection::vec((2..30_usize, 100..9000_u64), 2..6),
     ) {
         let mut story = Scenario::new(1, &[QUEUES]);

@@ -1,4 +1,4 @@
-//! Custom kinds in the OpenAPI documents: v3 is what `kubectl explain` reads, v2 what older clients check objects by.
+//! Tests of CRDs in OpenAPI. `kubectl explain` reads v3, and older clients validate with v2.
 
 use super::*;
 
@@ -7,13 +7,13 @@ async fn older(server: &TestServer) -> Value {
     parsed(&server.get("/openapi/v2", &[]).await.2)["definitions"].take()
 }
 
-/// Where the document of a group-version is; null if there is none.
+/// Returns the URL of a group version's document, or null.
 async fn address(server: &TestServer, group_version: &str) -> Value {
     let (_, _, index) = server.get("/openapi/v3", &[]).await;
     parsed(&index)["paths"][format!("apis/{group_version}")]["serverRelativeURL"].clone()
 }
 
-/// The schema of Foos, found as kubectl finds it. Their document has to say that the server checks fields.
+/// Looks up Foo's schema as kubectl does, and asserts that server-side validation is advertised.
 async fn explained(server: &TestServer) -> Value {
     let address = address(server, "example.org/v1").await;
     let document = parsed(&server.get(address.as_str().expect("published"), &[]).await.2);
@@ -29,7 +29,7 @@ async fn explained(server: &TestServer) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schema_is_explained_and_holds_for_what_is_made_and_applied() {
+async fn schema_is_published_and_enforced_on_create_and_apply() {
     let server = serving(&foos(&with_bars())).await;
     let bars = |bar: Value| json!({"spec": {"bars": [bar]}});
     assert_eq!(create(&server, bars(json!({"name": "a"}))).await.0, 201);
@@ -53,7 +53,7 @@ async fn a_schema_is_explained_and_holds_for_what_is_made_and_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_keeps_unknown_fields_is_published_so_that_clients_send_them() {
+async fn published_schema_lets_clients_send_preserved_unknown_fields() {
     let server = server().await;
     let open =
         json!({"type": "object", PRESERVE: true, "properties": {"known": {"type": "string"}}});
@@ -100,7 +100,7 @@ async fn kinds_of_several_groups_and_versions_are_published_side_by_side() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documents_follow_versions_that_are_renamed_changed_or_served_no_more() {
+async fn openapi_tracks_renamed_changed_and_unserved_versions() {
     let of = |versions: &[&str], schema: &Value| definition("example.org", "Foo", versions, schema);
     let server = serving(&of(&["v3", "v2"], &with_bars())).await;
     let published = async || {

@@ -8,7 +8,7 @@ fn conditions(expressions: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn match_conditions_of_webhooks_are_kept_and_changed_if_they_compile() {
+async fn match_conditions_are_stored_only_if_they_compile() {
     let (server, hook) = (server().await, Webhook::start(allow).await);
     for kind in [MUTATING, VALIDATING] {
         let with = |expressions: &[&str]| {
@@ -32,14 +32,14 @@ async fn match_conditions_of_webhooks_are_kept_and_changed_if_they_compile() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_is_called_only_for_what_meets_its_conditions() {
+async fn webhook_is_called_only_if_match_conditions_hold() {
     let hook = Webhook::start(|it: &Value| add(it, "/data/b", json!("2")));
     let (server, hook) = (server().await, hook.await);
     let said = conditions(&["object.data.a == '1'", "object.metadata.name != 'skip-me'"]);
     let mut entry = entry(&hook, &["configmaps"], said);
     server.register(MUTATING, "c", entry.clone()).await;
     assert_eq!(server.create(CONFIG_MAPS, &named("a")).await["data"]["b"], "2");
-    // One that is false counts more than one that fails.
+    // A false condition takes precedence over an error.
     let skipped = server.create(CONFIG_MAPS, &json!({"metadata": {"name": "skip-me"}})).await;
     assert_eq!(skipped.get("data"), None);
 

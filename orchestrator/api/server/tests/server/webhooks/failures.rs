@@ -1,4 +1,4 @@
-//! Webhooks that hang, lie, flood or are gone, and what that costs those who write beside them.
+//! Tests of hanging, malformed, oversized and unreachable webhooks, and their effect on other writes.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn set(server: &TestServer, kind: &str, entry: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_is_waited_for_as_long_as_its_configuration_says() {
+async fn webhook_call_uses_the_configured_timeout() {
     let hook = Webhook::start(|review: &Value| match review["request"]["name"].as_str() {
         Some("patient") => WebhookReply::Late(Duration::from_millis(1200), allow(review)),
         _ => WebhookReply::Held(allow(review)),
@@ -43,7 +43,7 @@ async fn a_webhook_is_waited_for_as_long_as_its_configuration_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_wait_for_a_webhook_hold_up_no_other_not_even_under_one_quota() {
+async fn blocked_webhook_delays_no_other_write_under_the_same_quota() {
     let hook = Webhook::start(|review: &Value| {
         let is_held = review["request"]["name"].as_str().is_some_and(|it| it.starts_with("held"));
         if is_held { WebhookReply::Held(allow(review)) } else { allow(review).into() }
@@ -60,7 +60,7 @@ async fn writes_that_wait_for_a_webhook_hold_up_no_other_not_even_under_one_quot
 
     let held: Vec<Value> = (0..16).map(|number| pod(&format!("held-{number}"))).collect();
     let of_clients = join_all(held.iter().map(|pod| server.create(PODS, pod)));
-    // The first of a controller's is admitted, and would take the quota's turn.
+    // The batch's first pod is admitted and could otherwise hold the quota lock.
     let (batch, user) = ([pod("first"), pod("held")], User::system("controller:replicaset"));
     let target = server.pipeline.collection(&resources::PODS, "default").expect("served");
     let of_controller = server.pipeline.create_all(&user, &target, &batch);
@@ -98,7 +98,7 @@ fn lying(review: &Value) -> WebhookReply {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_that_lies_fails_the_one_write_and_changes_nothing() {
+async fn invalid_webhook_response_fails_only_its_write() {
     let (server, hook) = (server().await, Webhook::start(lying).await);
     server.create(CONFIG_MAPS, &named("renamed")).await;
     server.register(MUTATING, "c", entry(&hook, &["configmaps"], json!({}))).await;
@@ -135,19 +135,19 @@ async fn a_webhook_that_lies_fails_the_one_write_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn little_is_read_of_an_answer_of_a_hundred_megabytes() {
+async fn oversized_webhook_response_is_not_read_in_full() {
     let (server, hook) = (server().await, Webhook::start(lying).await);
     server.register(VALIDATING, "c", entry(&hook, &["configmaps"], json!({}))).await;
     server.refused("POST", CONFIG_MAPS, &named("flood"), (500, "more than 3145728 bytes")).await;
     server.create(CONFIG_MAPS, &named("honest")).await;
-    // Three were read; the buffers of two sockets hold the rest.
+    // 3 MiB were read; the two sockets' buffers hold the rest.
     assert!(hook.flooded_bytes() < 48 << 20, "{}", hook.flooded_bytes());
     assert_eq!((hook.calls(), hook.connections()), (2, 2));
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_that_cannot_be_called_refuses_all_that_is_for_it_and_no_more() {
+async fn unreachable_webhook_rejects_only_matching_requests() {
     let server = TestServer::start(Arc::new(webhook_client::LocalPods)).await;
     let hook = Webhook::start(allow).await;
     let mut entry = entry(&hook, &["configmaps"], json!({}));

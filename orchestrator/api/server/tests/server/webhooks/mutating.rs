@@ -1,8 +1,8 @@
-//! What webhooks can make of an object, and what they cannot.
+//! Tests of mutating admission webhooks.
 
 use super::*;
 
-/// Adds one key of `data` where it finds another.
+/// Starts a webhook that adds the `data` key `added` if `found` is present.
 async fn adding(found: &'static str, added: &'static str) -> Webhook {
     Webhook::start(move |review: &Value| match review["request"]["object"]["data"].get(found) {
         Some(_) => add(review, &format!("/data/{added}"), json!("1")),
@@ -12,7 +12,7 @@ async fn adding(found: &'static str, added: &'static str) -> Webhook {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhooks_change_an_object_in_their_order_and_again_if_they_want() {
+async fn webhooks_mutate_in_order_and_are_reinvoked_if_needed() {
     let server = server().await;
     let again = json!({"reinvocationPolicy": "IfNeeded"});
     let hooks = [
@@ -37,7 +37,7 @@ async fn webhooks_change_an_object_in_their_order_and_again_if_they_want() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_that_a_webhook_adds_gets_its_defaults_and_its_token() {
+async fn injected_container_gets_defaults_and_a_token_mount() {
     let added = json!([{"name": "added", "image": "i", "unknown": 1}]);
     let hook = Webhook::start(move |it: &Value| add(it, "/spec/initContainers", added.clone()));
     let (server, hook) = (TestServer::start(Arc::new(webhook_client::LocalPods)).await, hook.await);
@@ -53,7 +53,7 @@ async fn a_container_that_a_webhook_adds_gets_its_defaults_and_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_changes_a_custom_object_within_its_schema_and_the_part_that_is_written() {
+async fn custom_resource_mutation_respects_schema_and_subresource() {
     const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
     let hook = Webhook::start(|review: &Value| {
         let size = if review["request"]["operation"] == "CREATE" { 1 } else { 2 };
@@ -73,7 +73,7 @@ async fn a_webhook_changes_a_custom_object_within_its_schema_and_the_part_that_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_by_a_webhook_counts_as_a_generation_and_may_be_of_a_scale() {
+async fn mutation_increments_generation_and_applies_to_scale() {
     const SETS: &str = "/api/v1/namespaces/default/replicationcontrollers";
     let hook = Webhook::start(|review: &Value| {
         let is_scale = review["request"]["subResource"] == "scale";
@@ -97,7 +97,7 @@ async fn a_change_by_a_webhook_counts_as_a_generation_and_may_be_of_a_scale() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_sees_an_object_in_the_version_that_it_names() {
+async fn webhook_receives_the_version_in_its_rules() {
     const SCALERS: &str = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
     let hook =
         Webhook::start(|it: &Value| add(it, "/spec/targetCPUUtilizationPercentage", json!(33)));
@@ -121,7 +121,7 @@ async fn a_webhook_sees_an_object_in_the_version_that_it_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_is_decided_again_asks_again() {
+async fn retried_write_calls_the_webhook_again() {
     let hook = Webhook::start(|review: &Value| {
         let answer =
             add(review, "/data/seen", json!(review["request"]["oldObject"]["data"].to_string()));
@@ -144,7 +144,7 @@ async fn a_write_that_is_decided_again_asks_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_changes_a_custom_object_in_its_own_version_whichever_is_stored() {
+async fn webhook_mutates_custom_resources_in_its_own_version() {
     let hook = Webhook::start(|review: &Value| {
         let object = &review["request"]["object"];
         assert_eq!(object["apiVersion"], "example.org/v1");

@@ -1,15 +1,15 @@
-//! Which requests webhooks hear of, what they are shown, and what becomes of their refusals.
+//! Tests of validating admission webhooks: matching, request contents and denials.
 
 use super::*;
 
-/// Refuses what says `bad` anywhere, before or after.
+/// Denies a request if the old or new object contains `bad`.
 fn picky(review: &Value) -> Value {
     let objects = format!("{}{}", review["request"]["object"], review["request"]["oldObject"]);
     if objects.contains("\"bad\"") { deny(review) } else { allow(review) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_refuses_what_its_rules_and_selectors_choose() {
+async fn webhook_denies_requests_matching_rules_and_selectors() {
     let (server, hook) = (server().await, Webhook::start(picky).await);
     let unless =
         |key: &str| json!({"matchExpressions": [{"key": key, "operator": "DoesNotExist"}]});
@@ -42,7 +42,7 @@ async fn a_webhook_refuses_what_its_rules_and_selectors_choose() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_refuses_to_make_change_and_delete_custom_objects() {
+async fn webhook_denies_custom_resource_create_update_and_delete() {
     const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
     let (server, hook) = (server().await, Webhook::start(deny).await);
     server.create(crds::DEFINITIONS, &crds::gadget()).await;
@@ -63,7 +63,7 @@ async fn a_webhook_refuses_to_make_change_and_delete_custom_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_refuses_the_definition_of_a_kind() {
+async fn webhook_denies_a_crd() {
     let (server, hook) = (server().await, Webhook::start(deny).await);
     server.register(VALIDATING, "c", entry(&hook, &["customresourcedefinitions"], json!({}))).await;
     server.refused("POST", crds::DEFINITIONS, &crds::gadget(), DENIED).await;
@@ -72,7 +72,7 @@ async fn a_webhook_refuses_the_definition_of_a_kind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_and_actions_are_shown_as_their_clients_know_them() {
+async fn webhook_receives_subresources_in_their_client_form() {
     let (server, hook) = (server().await, Webhook::start(allow).await);
     server.create(PODS, &pod("p")).await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -119,7 +119,7 @@ async fn parts_and_actions_are_shown_as_their_clients_know_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_refuses_to_attach_exec_forward_and_proxy() {
+async fn webhook_denies_attach_exec_port_forward_and_proxy() {
     let (server, hook) = (server().await, Webhook::start(deny).await);
     let mut placed = pod("p");
     placed["spec"]["nodeName"] = json!("n");
@@ -143,7 +143,7 @@ async fn a_webhook_refuses_to_attach_exec_forward_and_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_knows_who_asks_and_its_client_what_it_said() {
+async fn webhook_gets_user_info_and_client_gets_its_messages() {
     let hook = Webhook::start(|review: &Value| {
         let cause = json!({"reason": "FieldValueInvalid", "message": "odd", "field": "data"});
         let status = json!({"code": 422, "reason": "Invalid", "details": {"causes": [cause]}});
@@ -181,7 +181,7 @@ async fn a_webhook_knows_who_asks_and_its_client_what_it_said() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhooks_that_only_refuse_are_asked_at_once() {
+async fn validating_webhooks_are_called_concurrently() {
     let (server, hook) =
         (server().await, Webhook::start(|it: &Value| WebhookReply::Held(allow(it))).await);
     for name in ["a", "b", "c"] {

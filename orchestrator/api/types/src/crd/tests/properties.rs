@@ -1,4 +1,4 @@
-//! What holds for any schema and any object.
+//! Property tests over arbitrary CRD schemas and objects.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -64,7 +64,7 @@ fn case() -> impl Strategy<Value = (Value, Value)> {
 
 proptest! {
     #[test]
-    fn what_is_pruned_and_defaulted_stays_as_it_is((schema, spec) in case()) {
+    fn pruning_and_defaulting_are_idempotent((schema, spec) in case()) {
         let kind = of("CustomResourceDefinition");
         prop_assert_eq!(lines(&validation::create(&kind.definition, &crd(schema.clone()))), [""; 0]);
         let widgets = widgets(schema);
@@ -77,13 +77,13 @@ proptest! {
     }
 
     #[test]
-    fn what_is_stored_is_valid_and_can_be_written_back((schema, spec) in case(), other in any_value()) {
+    fn stored_object_is_valid_and_can_be_written_back((schema, spec) in case(), other in any_value()) {
         let widgets = widgets(schema);
         let object = read(&widgets, widget(spec));
         prop_assume!(validation::create(&widgets, &object).is_empty());
         let back = decode(&widgets.forms[0].kind, &canonical::encode(&object), FieldValidation::Strict);
         prop_assert_eq!(back.map(|it| it.object), Ok(object.clone()));
-        // Of a valid object, ratcheting makes no invalid one.
+        // Ratcheting never lets a valid object become invalid.
         let new = read(&widgets, widget(other));
         prop_assert_eq!(validation::update(&widgets, &new, &object), validation::create(&widgets, &new));
     }

@@ -1,4 +1,4 @@
-//! What each keyword refuses, and in which words.
+//! Tests of each schema validation keyword and its error message.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ fn causes(schema: &Value, spec: &Value) -> Vec<String> {
     lines(&validation::create(&widgets, &read(&widgets, widget(spec.clone()))))
 }
 
-/// Each case is a schema, a value that it takes, one that it does not, and the end of the first cause.
+/// Each case is a schema, a valid value, an invalid value and the suffix of the first error.
 fn check(cases: &Value) {
     for case in cases.as_array().expect("cases") {
         assert_eq!(causes(&case[0], &case[1]), [""; 0], "{case}");
@@ -21,7 +21,7 @@ fn check(cases: &Value) {
 }
 
 #[test]
-fn scalars_are_refused_in_the_words_of_kubernetes() {
+fn scalar_errors_match_kubernetes_wording() {
     check(&json!([
         [{"type": "integer"}, 2.0, "2", r#"spec: Invalid value: "string": spec in body must be of type integer: "string""#],
         [{"type": "integer"}, -1, 0.5, r#"must be of type integer: "number""#],
@@ -45,7 +45,7 @@ fn scalars_are_refused_in_the_words_of_kubernetes() {
 }
 
 #[test]
-fn lists_and_objects_are_refused_in_the_words_of_kubernetes() {
+fn list_and_object_errors_match_kubernetes_wording() {
     let (text, pair) = (
         json!({"type": "string"}),
         fields(json!({"a": {"type": "integer"}, "b": {"type": "integer"}})),
@@ -71,7 +71,7 @@ fn lists_and_objects_are_refused_in_the_words_of_kubernetes() {
 }
 
 #[test]
-fn alternatives_are_counted() {
+fn schema_combinators_count_matching_alternatives() {
     let (low, even) = (json!({"maximum": 5}), json!({"multipleOf": 2}));
     check(&json!([
         [{"type": "integer", "allOf": [low, even]}, 4, 3, r#""spec" must validate all the schemas (allOf)"#],
@@ -83,7 +83,7 @@ fn alternatives_are_counted() {
 }
 
 #[test]
-fn what_is_as_it_was_need_not_be_valid() {
+fn ratcheting_accepts_unchanged_invalid_values() {
     let small = json!({"type": "integer", "maximum": 1});
     let item = fields(json!({"key": {"type": "string"}, "a": small, "b": small}));
     let widgets = widgets(fields(json!({
@@ -105,7 +105,7 @@ fn what_is_as_it_was_need_not_be_valid() {
 }
 
 #[test]
-fn validation_has_an_end() {
+fn validation_limits_error_count_and_cost() {
     let list = |item: Value| json!({"type": "array", "items": item});
     assert_eq!(causes(&list(json!({"type": "string"})), &vec![1; 5000].into()).len(), 100);
     let costly = json!({"type": "string", "anyOf": vec![json!({"format": "date"}); 1000]});

@@ -1,4 +1,4 @@
-//! What webhooks and policies share: how they say which requests they are for, and whom they call.
+//! Defaulting and validation shared by admission webhooks and policies: match rules, match conditions and `clientConfig`.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 /// As in Kubernetes.
 const MOST_CONDITIONS: usize = 64;
 
-/// Completes a webhook or a `MatchResources`: its selectors, its `matchPolicy`, and the rules in these lists.
+/// Defaults the selectors, the `matchPolicy` and the given rule lists of a webhook or a `MatchResources`.
 pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
     defaults::text(matching, "matchPolicy", "Equivalent");
     defaults::absent(matching, "namespaceSelector", Map::new());
@@ -24,7 +24,7 @@ pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
     }
 }
 
-/// What [`set_defaults`] completes.
+/// Validates the fields that [`set_defaults`] covers.
 pub(crate) fn validate(report: &mut Report, path: &Path<'_>, matching: &Value, lists: &[&str]) {
     report.one_of(&path.child("matchPolicy"), &matching["matchPolicy"], &["Equivalent", "Exact"]);
     for field in ["namespaceSelector", "objectSelector"] {
@@ -64,7 +64,7 @@ fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     }
 }
 
-/// None of them is said again behind one with a star.
+/// Rejects resources that an earlier wildcard already covers.
 fn resources(report: &mut Report, path: &Path<'_>, listed: &[Value]) {
     let all: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
     if all.is_empty() {
@@ -89,14 +89,14 @@ fn resources(report: &mut Report, path: &Path<'_>, listed: &[Value]) {
         let detail = "if '*/*' is present, must not specify other resources";
         report.invalid(path, listed.to_vec(), detail);
     }
-    // Kubernetes looks at the last one alone, and manifests rely on it.
+    // Kubernetes checks only the last entry, and existing manifests rely on that.
     if all.contains(&"*") && all.iter().rfind(|it| !it.contains('/')) != Some(&"*") {
         let detail = "if '*' is present, must not specify other resources without subresources";
         report.invalid(path, listed.to_vec(), detail);
     }
 }
 
-/// The `matchConditions` of what stands at `path`. Whether they compile is asked by the API, of the process that runs them.
+/// Validates the `matchConditions` under `path`. The API server compiles the expressions separately, in the CEL worker.
 pub(crate) fn conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
     let (path, all) = (path.child("matchConditions"), items(owner, "matchConditions"));
     if all.len() > MOST_CONDITIONS {
@@ -115,7 +115,7 @@ pub(crate) fn conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
     }
 }
 
-/// Completes the `clientConfig` of what has one.
+/// Defaults the `clientConfig`, if there is one.
 pub(crate) fn set_client_defaults(owner: &mut Map<String, Value>) {
     let service = owner.get_mut("clientConfig").and_then(|config| config.get_mut("service"));
     if let Some(service) = service.and_then(Value::as_object_mut) {
@@ -123,7 +123,7 @@ pub(crate) fn set_client_defaults(owner: &mut Map<String, Value>) {
     }
 }
 
-/// The `clientConfig` of what stands at `path`.
+/// Validates the `clientConfig` under `path`.
 pub(crate) fn client_config(report: &mut Report, path: &Path<'_>, owner: &Value) {
     let (path, config) = (path.child("clientConfig"), &owner["clientConfig"]);
     match (config["url"].as_str(), &config["service"]) {

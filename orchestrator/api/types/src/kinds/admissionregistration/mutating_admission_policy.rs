@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy: expressions that say how an object is changed before it is stored.
+//! MutatingAdmissionPolicy: CEL expressions that mutate an object before it is stored.
 
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicies");
 
 const MERGE: &[MergeMarker] = &[("MutatingAdmissionPolicySpec", "matchConditions", by("name"))];
-/// And the field that each has its expression in.
+/// Each patch type and the field that holds its expression.
 const PATCH_TYPES: [(&str, &str); 2] =
     [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")];
 
@@ -48,7 +48,7 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// A deletion has no object to change.
+/// Rejects DELETE rules, because a deletion has no object to mutate.
 pub(super) fn no_deletions(report: &mut Report, path: &Path<'_>, resources: &Value) {
     for (index, rule) in items(resources, "resourceRules").iter().enumerate() {
         if let Some(delete) = items(rule, "operations").iter().find(|it| *it == "DELETE") {

@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicyBinding: where a policy changes objects, and with which parameters.
+//! MutatingAdmissionPolicyBinding: binds a mutating policy to resources and parameters.
 
 use serde_json::Value;
 

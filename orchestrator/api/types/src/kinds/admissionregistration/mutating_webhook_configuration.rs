@@ -1,4 +1,4 @@
-//! MutatingWebhookConfiguration: servers that may change an object before it is stored.
+//! MutatingWebhookConfiguration: admission webhooks that can mutate an object before it is stored.
 
 use super::validating_webhook_configuration::Webhooks;
 use crate::GroupResource;

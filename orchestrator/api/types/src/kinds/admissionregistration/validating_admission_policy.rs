@@ -1,7 +1,6 @@
-//! ValidatingAdmissionPolicy: expressions that a request has to make true. Nothing follows from one until it is bound.
+//! ValidatingAdmissionPolicy: CEL expressions that a request must satisfy. A policy has no effect until it is bound.
 //!
-//! What it has in common with policies that change objects is here too. Whether expressions compile is asked by the API, of the
-//! process that runs them.
+//! Also contains the code shared with mutating policies. The API server compiles the expressions separately, in the CEL worker.
 
 use std::collections::BTreeSet;
 
@@ -38,18 +37,18 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// What policies and bindings are alike in.
+/// Applies the settings common to admission policies and bindings.
 pub(super) fn of_cluster(mut definition: ResourceDefinition) -> ResourceDefinition {
     definition.names.categories = vec!["api-extensions".into()];
     ResourceDefinition { scope: Scope::Cluster, counts_generations: true, ..definition }
 }
 
-/// The rules of both kinds of policies.
+/// Defaulting and validation for both admission policy kinds.
 pub(super) struct Policy {
-    /// The field of what it does.
+    /// The spec field that lists the validations or mutations.
     pub(super) list: &'static str,
     pub(super) column: &'static str,
-    /// Of the spec.
+    /// Kind-specific validation of the spec.
     pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
 }
 
@@ -83,8 +82,8 @@ impl Rules for Policy {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let parameters = string("ParamKind", "Of which kind its parameters are.");
-        vec![NAME, integer(self.column, "How many it has."), parameters, AGE]
+        let parameters = string("ParamKind", "Kind of the policy's parameters.");
+        vec![NAME, integer(self.column, "Number of entries in the policy."), parameters, AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -97,7 +96,7 @@ impl Rules for Policy {
     }
 }
 
-/// A text must be there, and more than spaces.
+/// Requires a non-blank string field.
 pub(super) fn said(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
     if text(owner, field).trim().is_empty() {
         report.required(&path.child(field), "");
@@ -141,7 +140,7 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
     for (index, annotation) in annotations.iter().enumerate() {
         let path = list.index(index);
-        // It will stand behind the policy's name and a slash.
+        // The key will be prefixed with the policy's name and a slash.
         report.name(&path.child("key"), &annotation["key"], |key| {
             names::qualified_name(&format!("policy/{key}"))
         });

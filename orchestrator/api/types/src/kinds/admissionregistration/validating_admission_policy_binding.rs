@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicyBinding: where a policy counts, with which parameters, and what follows if it is broken.
+//! ValidatingAdmissionPolicyBinding: binds a validating policy to resources, parameters and enforcement actions.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -20,9 +20,9 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     of_cluster(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
 }
 
-/// The rules of both kinds of bindings.
+/// Defaulting and validation for both policy binding kinds.
 pub(super) struct Binding {
-    /// Of the spec.
+    /// Kind-specific validation of the spec.
     pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
 }
 
@@ -44,8 +44,8 @@ impl Rules for Binding {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let policy = string("PolicyName", "Which policy it binds.");
-        vec![NAME, policy, string("ParamRef", "Where the parameters are."), AGE]
+        let policy = string("PolicyName", "Name of the bound policy.");
+        vec![NAME, policy, string("ParamRef", "Reference to the parameters."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

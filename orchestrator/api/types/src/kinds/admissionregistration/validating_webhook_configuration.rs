@@ -1,4 +1,4 @@
-//! ValidatingWebhookConfiguration: servers that may refuse a request. Those that may change it have the same rules, and one more.
+//! ValidatingWebhookConfiguration: admission webhooks that can reject a request. Mutating webhooks share these rules and add one.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::{GroupResource, defaults, names, object};
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingwebhookconfigurations");
 
-/// The versions of AdmissionReview that are spoken. They differ in nothing but their names.
+/// The supported AdmissionReview versions, which differ only in name.
 pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
 const KIND: &str = "ValidatingWebhookConfiguration";
@@ -27,7 +27,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     Webhooks { mutate: false }.definition(RESOURCE, KIND, MERGE)
 }
 
-/// The rules of both kinds.
+/// Defaulting and validation for both webhook configuration kinds.
 pub(super) struct Webhooks {
     pub(super) mutate: bool,
 }
@@ -79,7 +79,7 @@ impl Rules for Webhooks {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, integer("Webhooks", "How many it names."), AGE]
+        vec![NAME, integer("Webhooks", "Number of webhooks."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
     use crate::validation;
 
-    /// Where a webhook is wrong that says this, and else the least that it can.
+    /// Returns the invalid fields of a minimal webhook with the given overrides.
     fn wrong(said: &Value) -> Vec<String> {
         let mut webhook = json!({
             "name": "a.example.com", "clientConfig": {"url": "https://example.com/a"},
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_webhook_is_named() {
+    fn webhook_validation_names_the_invalid_field() {
         let rule = |resources: Value| json!({"rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": resources}]});
         let url = |url: &str| json!({"clientConfig": {"url": url}});
         let path = |path: &str| json!({"clientConfig": {"service": {"namespace": "n", "name": "s", "path": path}}});

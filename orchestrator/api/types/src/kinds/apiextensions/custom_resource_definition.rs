@@ -1,7 +1,7 @@
-//! CustomResourceDefinition: a kind that somebody adds to the API. What is made of one is in [`crate::crd`].
+//! CustomResourceDefinition (CRD): a user-defined API kind. [`crate::crd`] builds the served resources from it.
 //!
-//! `status.storedVersions` names every version that objects were ever written in. It grows by itself, and shrinks when somebody who has
-//! rewritten all objects says so.
+//! `status.storedVersions` lists every version in which objects were ever stored. Versions are added automatically, and removed by a client
+//! that has migrated all objects.
 
 mod extensions;
 mod schema;
@@ -83,7 +83,7 @@ impl Rules for CustomResourceDefinition {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, Column::new("date", "Created At", "When the definition was made.")]
+        vec![NAME, Column::new("date", "Created At", "Creation time of the CRD.")]
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {

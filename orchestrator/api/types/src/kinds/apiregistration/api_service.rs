@@ -1,5 +1,5 @@
-//! APIService: who serves a version of a group. One that names a Service has its requests passed on there; one that names none is
-//! local, and only says so.
+//! APIService: registers the server for an API group version (API aggregation). Requests are proxied to its Service. An APIService without
+//! a Service is local and purely informational.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -15,11 +15,11 @@ use crate::{GroupResource, ObjectKey, kinds, names};
 /// `apiservices.apiregistration.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("apiregistration.k8s.io", "apiservices");
 
-/// The condition that says whether requests are answered.
+/// The condition that reports whether the server responds.
 pub const AVAILABLE: &str = "Available";
-/// Its reason and its message where no Service is named.
+/// The Available reason and message of a local APIService.
 pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
-/// The one built-in group that another server may take over: elsewhere it is an add-on, and their manifests register it.
+/// The only built-in group that an aggregated API server may replace. In Kubernetes it is an add-on, whose manifests register it.
 pub const REPLACEABLE: &str = "metrics.k8s.io";
 
 const MERGE: &[MergeMarker] = &[("APIServiceStatus", "conditions", by("type"))];
@@ -35,13 +35,13 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     definition
 }
 
-/// Where the object is that says who serves a version of a group.
+/// The key of the APIService for a group version.
 #[must_use]
 pub fn key(group: &str, version: &str) -> ObjectKey {
     ObjectKey::new(RESOURCE, "", format!("{version}.{group}"))
 }
 
-/// Whether this program serves a version of a group, whatever is registered: its own parts rely on what it does there.
+/// Whether Podium always serves a group version itself, regardless of registrations, because its components depend on it.
 #[must_use]
 pub fn is_reserved(group: &str, version: &str) -> bool {
     let mut served = kinds::served().iter();
@@ -115,8 +115,8 @@ impl Rules for ApiService {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Service", "Where its requests go."),
-            string("Available", "Whether they are answered there."),
+            string("Service", "Service to which requests are proxied."),
+            string("Available", "Whether the API is available."),
             AGE,
         ]
     }
@@ -136,7 +136,7 @@ impl Rules for ApiService {
     }
 }
 
-/// Who is asked, and how they are known.
+/// Validates the Service reference and the TLS settings.
 fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let has_bundle = !text(spec, "caBundle").is_empty();
     let trusts_anybody = bool_at(spec, &["insecureSkipTLSVerify"]);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_registration_is_named() {
+    fn api_service_validation_names_the_invalid_field() {
         let local = json!({"service": null, "caBundle": "AA=="});
         let both = json!({"insecureSkipTLSVerify": true, "caBundle": "AA=="});
         let port = json!({"service": {"namespace": "a", "name": "b", "port": 0}});
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_built_in_groups_only_metrics_can_be_taken_over() {
+    fn metrics_is_the_only_replaceable_built_in_group() {
         for name in ["v1.", "v1.apps", "v1.apiregistration.k8s.io"] {
             assert_eq!(refused(name, &Value::Null), ["spec.service"], "{name}");
             assert!(refused(name, &json!({"service": null})).is_empty(), "{name}");

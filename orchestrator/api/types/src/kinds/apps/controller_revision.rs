@@ -1,4 +1,4 @@
-//! ControllerRevision: what a workload once was, so that it can be that again. Its data never changes.
+//! ControllerRevision: an immutable snapshot of a workload, used for rollback.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use crate::validation::{Path, Report};
 /// `controllerrevisions.apps`
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "controllerrevisions");
 
-/// The label by which a pod says which revision it is of.
+/// The label that holds a pod's revision.
 pub const REVISION: &str = "controller-revision-hash";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -37,8 +37,8 @@ impl Rules for ControllerRevision {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Controller", "The workload that the revision is of."),
-            string("Revision", "Its number; the highest is the newest."),
+            string("Controller", "Workload that owns the revision."),
+            string("Revision", "Revision number; the highest is the newest."),
             AGE,
         ]
     }

@@ -1,4 +1,4 @@
-//! DaemonSet: a pod on every node.
+//! DaemonSet defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -17,18 +17,18 @@ use crate::{GroupResource, workload};
 /// `daemonsets.apps`
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "daemonsets");
 
-/// The taint that keeps all other pods off a new node until those of DaemonSets serve there.
+/// The taint that keeps other pods off a new node until its DaemonSet pods are ready.
 pub const STARTING: &str = "podium.dev/daemons-starting";
 
 const MERGE: &[MergeMarker] = &[("DaemonSetStatus", "conditions", by("type"))];
 
-/// Heading, field of the status, and what it counts.
+/// Column name, status field and description.
 const COUNTS: [(&str, &str, &str); 5] = [
-    ("Desired", "desiredNumberScheduled", "How many nodes should have a pod."),
-    ("Current", "currentNumberScheduled", "How many of them have one."),
-    ("Ready", "numberReady", "On how many it is ready."),
-    ("Up-to-date", "updatedNumberScheduled", "On how many it is of the current template."),
-    ("Available", "numberAvailable", "On how many it has been ready for long enough."),
+    ("Desired", "desiredNumberScheduled", "Number of nodes that should run the pod."),
+    ("Current", "currentNumberScheduled", "Number of desired nodes that run the pod."),
+    ("Ready", "numberReady", "Number of nodes with a ready pod."),
+    ("Up-to-date", "updatedNumberScheduled", "Number of nodes with an up-to-date pod."),
+    ("Available", "numberAvailable", "Number of nodes with an available pod."),
 ];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -87,7 +87,7 @@ impl Rules for DaemonSet {
     fn columns(&self) -> Vec<Column> {
         let mut columns = vec![NAME];
         columns.extend(COUNTS.map(|(heading, _, what)| integer(heading, what)));
-        columns.extend([string("Node Selector", "The labels that its nodes have."), AGE]);
+        columns.extend([string("Node Selector", "Labels that select the nodes."), AGE]);
         columns.extend(workload::template_columns());
         columns
     }
@@ -102,7 +102,7 @@ impl Rules for DaemonSet {
     }
 }
 
-/// A pod makes room for the next, or the next comes first: one of both.
+/// Exactly one of maxUnavailable and maxSurge must be nonzero.
 fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
     let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
         workload::share(report, &path.child(field), &rolling[field]);

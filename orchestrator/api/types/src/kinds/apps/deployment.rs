@@ -1,4 +1,4 @@
-//! Deployment: pods of one template after the other, without a gap.
+//! Deployment defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -89,9 +89,9 @@ impl Rules for Deployment {
     fn columns(&self) -> Vec<Column> {
         let own = [
             NAME,
-            string("Ready", "How many pods are ready, of those desired."),
-            string("Up-to-date", "How many pods are of the current template."),
-            string("Available", "How many pods have been ready for long enough."),
+            string("Ready", "Number of ready pods out of the desired number."),
+            string("Up-to-date", "Number of pods with the current template."),
+            string("Available", "Number of available pods."),
             AGE,
         ];
         own.into_iter().chain(workload::template_columns()).collect()

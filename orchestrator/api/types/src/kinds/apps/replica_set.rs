@@ -1,4 +1,4 @@
-//! ReplicaSet: so many pods of one template.
+//! ReplicaSet defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -56,9 +56,9 @@ impl Rules for ReplicaSet {
     fn columns(&self) -> Vec<Column> {
         let own = [
             NAME,
-            integer("Desired", "How many pods there should be."),
-            integer("Current", "How many pods there are."),
-            integer("Ready", "How many pods are ready."),
+            integer("Desired", "Desired number of pods."),
+            integer("Current", "Current number of pods."),
+            integer("Ready", "Number of ready pods."),
             AGE,
         ];
         own.into_iter().chain(workload::template_columns()).collect()

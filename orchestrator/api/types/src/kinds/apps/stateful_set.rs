@@ -1,4 +1,4 @@
-//! StatefulSet: pods that keep their names, and come and go in order.
+//! StatefulSet defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -17,9 +17,9 @@ use crate::{GroupResource, names, workload};
 /// `statefulsets.apps`
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "statefulsets");
 
-/// The label that has a pod's name.
+/// The label that holds a pod's name.
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The label that has its ordinal.
+/// The label that holds a pod's ordinal.
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 const MERGE: &[MergeMarker] = &[("StatefulSetStatus", "conditions", by("type"))];
@@ -95,7 +95,7 @@ impl Rules for StatefulSet {
         if items(spec, CLAIMS) != items(&old["spec"], CLAIMS) {
             report.forbidden(
                 &path.child(CLAIMS),
-                "field is immutable; the claims themselves can grow",
+                "field is immutable; expand the PersistentVolumeClaims directly",
             );
         }
     }
@@ -106,7 +106,7 @@ impl Rules for StatefulSet {
 
     fn columns(&self) -> Vec<Column> {
         let [containers, images, _] = workload::template_columns();
-        let ready = string("Ready", "How many pods are ready, of those desired.");
+        let ready = string("Ready", "Number of ready pods out of the desired number.");
         vec![NAME, ready, AGE, containers, images]
     }
 
@@ -146,7 +146,7 @@ fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
     }
 }
 
-/// The spec with the volumes that its pods get for their claims: containers name them too.
+/// Adds a volume to the pod template for each volumeClaimTemplate, since containers may mount them.
 fn with_claims(spec: &Value) -> Value {
     let names = || items(spec, CLAIMS).iter().map(object::name).filter(|it| !it.is_empty());
     let mut whole = spec.clone();
@@ -161,7 +161,7 @@ fn with_claims(spec: &Value) -> Value {
     whole
 }
 
-/// Pods are called `NAME-ORDINAL.SERVICE`.
+/// Validates the pods' hostnames, which have the form `NAME-ORDINAL.SERVICE`.
 fn host_names(report: &mut Report, set: &Value) {
     let (path, spec) = (Path::Root.child("spec"), at(set, &["spec"]));
     let service = text(spec, "serviceName");

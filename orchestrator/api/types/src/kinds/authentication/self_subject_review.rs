@@ -1,4 +1,4 @@
-//! SelfSubjectReview: who am I? (`kubectl auth whoami`)
+//! SelfSubjectReview: returns the caller's identity (`kubectl auth whoami`).
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};

@@ -1,4 +1,4 @@
-//! TokenReview: whose token is this? Asked by servers that somebody has shown one.
+//! TokenReview: authenticates a bearer token on behalf of another server.
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};

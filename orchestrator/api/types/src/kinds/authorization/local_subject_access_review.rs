@@ -1,4 +1,4 @@
-//! LocalSubjectAccessReview: may somebody do this in my namespace? For those who may not ask about all of the cluster.
+//! LocalSubjectAccessReview: a namespaced authorization check, for callers who may not run cluster-wide checks.
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind, Scope};

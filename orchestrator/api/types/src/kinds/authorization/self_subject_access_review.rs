@@ -1,4 +1,4 @@
-//! SelfSubjectAccessReview: may I do this? (`kubectl auth can-i`)
+//! SelfSubjectAccessReview: checks whether the caller may perform an action (`kubectl auth can-i`).
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};

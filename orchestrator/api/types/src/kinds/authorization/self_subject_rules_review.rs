@@ -1,4 +1,4 @@
-//! SelfSubjectRulesReview: what may I do in this namespace? (`kubectl auth can-i --list`)
+//! SelfSubjectRulesReview: lists the caller's permissions in a namespace (`kubectl auth can-i --list`).
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};

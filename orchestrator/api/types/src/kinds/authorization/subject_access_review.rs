@@ -1,4 +1,4 @@
-//! SubjectAccessReview: may somebody do this? What servers ask that leave the decision to the API.
+//! SubjectAccessReview: checks whether a user may perform an action. Used by servers that delegate authorization.
 
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscaler: as many replicas as the load asks for. Stored as v2, and served as v1 too.
+//! HorizontalPodAutoscaler (HPA) defaulting and table columns. Stored as v2 and also served as v1.
 
 mod v1;
 mod validation;
@@ -35,7 +35,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     definition
 }
 
-/// The metric that holds the use of processors at so many per cent of what pods ask for.
+/// A metric that targets an average CPU utilization, as a percentage of the pods' requests.
 fn cpu_at(percent: &Value) -> Value {
     let target = json!({"type": "Utilization", "averageUtilization": percent});
     json!({"type": "Resource", "resource": {"name": "cpu", "target": target}})
@@ -74,11 +74,11 @@ impl Rules for Autoscaler {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Reference", "What it scales."),
-            string("Targets", "What its metrics are, and what they should be."),
-            integer("MinPods", "The fewest replicas."),
-            integer("MaxPods", "The most."),
-            integer("Replicas", "How many there are."),
+            string("Reference", "Scale target."),
+            string("Targets", "Current and target values of the metrics."),
+            integer("MinPods", "Minimum number of replicas."),
+            integer("MaxPods", "Maximum number of replicas."),
+            integer("Replicas", "Current number of replicas."),
             AGE,
         ]
     }
@@ -100,7 +100,7 @@ impl Rules for Autoscaler {
     }
 }
 
-/// The field in which a metric has its source; `None` for a type that there is not.
+/// The field that holds a metric's source, or `None` for an unknown type.
 fn source_field(metric: &Value) -> Option<&'static str> {
     Some(match text(metric, "type") {
         "Resource" => "resource",

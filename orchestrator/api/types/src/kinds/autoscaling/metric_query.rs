@@ -1,86 +1,82 @@
-//! What an autoscaler has to know that neither its leader's objects nor the nodes say: metrics of servers that others run, and the
-//! scale of a custom resource. Controllers ask, and the API finds out.
+//! Queries from the HorizontalPodAutoscaler controller to the API server, for data that neither the leader's cache nor the nodes provide:
+//! custom and external metrics, and the scale of custom resources.
 
 use crate::ObjectKey;
 
-/// All that one autoscaler asks in one round.
+/// All queries of one autoscaler in one sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricsRequest {
-    /// Who asks. Everything is of its namespace.
+    /// The HPA. All queries are scoped to its namespace.
     pub autoscaler: ObjectKey,
-    /// What it scales, if that is of a custom kind.
+    /// The scale target, if it is a custom resource.
     pub target: Option<ObjectRef>,
-    /// Its metrics.
+    /// The metric queries.
     pub questions: Vec<MetricQuery>,
 }
 
-/// An object as an autoscaler names it, in whatever version.
+/// A version-independent object reference from an HPA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectRef {
-    /// Empty for core.
+    /// Empty for the core group.
     pub group: String,
-    /// `Deployment`
+    /// For example `Deployment`.
     pub kind: String,
-    /// Its name.
     pub name: String,
 }
 
-/// One metric.
+/// A query for one metric.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricQuery {
-    /// Its name.
+    /// The metric name.
     pub metric: String,
-    /// Which of its series, as the text of a label selector.
+    /// A serialized label selector for the metric's series.
     pub series: String,
-    /// Of what.
     pub about: MetricSubject,
 }
 
-/// What a metric is of.
+/// The subject of a metric.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetricSubject {
     /// Each pod that this label selector selects.
     Pods(String),
     /// One object.
     Object(ObjectRef),
-    /// Something outside the cluster.
+    /// An external metric.
     External,
 }
 
-/// What has come of an [`MetricsRequest`].
+/// The results of an [`MetricsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricsResponse {
-    /// What was asked.
+    /// The original request.
     pub inquiry: MetricsRequest,
-    /// Of its target, if it has one; or a sentence on why there is none.
+    /// The target's scale or an error message, if a target was requested.
     pub scale: Option<Result<Scale, String>>,
-    /// One for each question.
+    /// One result per metric query.
     pub answers: Vec<MetricResult>,
 }
 
-/// The values of a metric, or a sentence on why there are none.
+/// The values of a metric, or an error message.
 pub type MetricResult = Result<Vec<MetricSample>, String>;
 
 /// One value of a metric.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricSample {
-    /// The name of the object that it is of; empty outside the cluster.
+    /// The name of the described object; empty for external metrics.
     pub of: String,
     /// In thousandths.
     pub value_milli: i64,
 }
 
-/// What the subresource `scale` of an object says.
+/// An object's `scale` subresource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scale {
-    /// Where the object is.
     pub key: ObjectKey,
-    /// Which it is.
     pub uid: String,
-    /// While it has this one, it wants these replicas.
+    /// The generation at which the replica count was read.
     pub generation: Option<i64>,
-    /// How many it wants.
+    /// The desired replica count.
     pub replicas: i32,
-    /// Its pods, as the text of a label selector.
+    /// The serialized label selector of the pods.
     pub selector: String,
 }

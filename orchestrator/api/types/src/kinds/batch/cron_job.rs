@@ -1,4 +1,4 @@
-//! CronJob: a Job at each of the times that a schedule names.
+//! CronJob defaulting, validation and table columns.
 
 mod schedule;
 
@@ -20,7 +20,7 @@ pub use schedule::{Schedule, ScheduleError};
 /// `cronjobs.batch`
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "cronjobs");
 
-/// Its Jobs have eleven characters more, and their names are values of labels.
+/// Job names are eleven characters longer and must be valid label values.
 const LONGEST_NAME: usize = 52;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -75,11 +75,11 @@ impl Rules for CronJob {
     fn columns(&self) -> Vec<Column> {
         let own = [
             NAME,
-            string("Schedule", "When it runs."),
-            string("Timezone", "By which clock."),
-            Column::new("boolean", "Suspend", "Whether it pauses."),
-            integer("Active", "How many of its Jobs have not ended."),
-            string("Last Schedule", "The time since it was last due and ran."),
+            string("Schedule", "Cron schedule."),
+            string("Timezone", "Time zone of the schedule."),
+            Column::new("boolean", "Suspend", "Whether the CronJob is suspended."),
+            integer("Active", "Number of active Jobs."),
+            string("Last Schedule", "Time since the last scheduled run."),
             AGE,
         ];
         own.into_iter().chain(workload::template_columns()).collect()
@@ -101,7 +101,7 @@ impl Rules for CronJob {
     }
 }
 
-/// What would be wrong with its Jobs is said now, and not when the first is due.
+/// Validates the Job template now, rather than when the first Job is due.
 fn template(report: &mut Report, path: &Path<'_>, mut job: Value) {
     let head = path.child("metadata");
     metadata::labels(report, &head.child("labels"), at(&job, &["metadata", "labels"]));

@@ -1,4 +1,4 @@
-//! Job: pods that run until enough of them have ended well.
+//! Job defaulting, selector generation and table columns.
 
 mod indexes;
 mod validation;
@@ -23,7 +23,7 @@ pub(super) use validation::spec as validate_spec;
 /// `jobs.batch`
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "jobs");
 
-/// The label by which a Job selects its pods, unless its user chooses.
+/// The label by which a Job selects its pods, unless it has a manual selector.
 const UID: &str = "batch.kubernetes.io/controller-uid";
 const MERGE: &[MergeMarker] = &[
     ("JobStatus", "conditions", by("type")),
@@ -97,9 +97,9 @@ impl Rules for Job {
     fn columns(&self) -> Vec<Column> {
         let own = [
             NAME,
-            string("Status", "How far it is."),
-            string("Completions", "How many pods have ended well, of those that have to."),
-            string("Duration", "How long it has taken."),
+            string("Status", "Status of the Job."),
+            string("Completions", "Number of succeeded pods out of the required completions."),
+            string("Duration", "Run time of the Job."),
             AGE,
         ];
         own.into_iter().chain(workload::template_columns()).collect()

@@ -1,11 +1,11 @@
-//! CertificateSigningRequest: somebody has a key and wants a certificate for it, which somebody else allows and a signer gives.
+//! CertificateSigningRequest (CSR): a request for a certificate, which an approver allows and a signer issues.
 //!
 //! ```text
-//!  made: the request, its signer, and who asks ──► approval: Approved or Denied ──► status: the certificate, or Failed
+//!  create: request, signer, requester ──► approval: Approved or Denied ──► status: the certificate, or Failed
 //! ```
 //!
-//! Each part is written by others, and none of them can write another's. What a request says in DER is looked at by the API's
-//! admission; here is what can be told of the object.
+//! Each part has a different writer, and none can modify another's part. This module validates the object; the API server's admission
+//! checks the DER content.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,18 +26,18 @@ use crate::validation::{Path, Report, items, signer};
 pub const RESOURCE: GroupResource =
     GroupResource::new("certificates.k8s.io", "certificatesigningrequests");
 
-/// The part by which a request is approved or denied.
+/// The subresource through which a request is approved or denied.
 pub const APPROVAL: &str = "approval";
-/// The condition of a request that was allowed.
+/// The condition of an approved request.
 pub const APPROVED: &str = "Approved";
-/// The condition of a request that was not.
+/// The condition of a denied request.
 pub const DENIED: &str = "Denied";
-/// The condition of a request that its signer could not do.
+/// The condition of a request that the signer failed to issue.
 pub const FAILED: &str = "Failed";
 
-/// The shortest life that can be asked for.
+/// The shortest certificate lifetime that can be requested.
 const SECONDS_MIN: i64 = 600;
-/// What keys can be for.
+/// The valid key usages.
 const USAGES: [&str; 23] = [
     "any",
     "cert sign",
@@ -79,7 +79,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct CertificateSigningRequest;
 
 impl Rules for CertificateSigningRequest {
-    /// Nobody makes a request that is approved already.
+    /// Clears the status, so that a request cannot be created already approved.
     fn prepare_create(&self, object: &mut Value) {
         map_of(object).insert("status".to_owned(), json!({}));
     }
@@ -152,10 +152,10 @@ impl Rules for CertificateSigningRequest {
         vec![
             NAME,
             AGE,
-            string("SignerName", "Who is to sign it."),
-            string("Requestor", "Who asks for it."),
-            string("RequestedDuration", "How long it is to count."),
-            string("Condition", "Whether it was approved, and whether there is a certificate."),
+            string("SignerName", "Requested signer."),
+            string("Requestor", "User who created the request."),
+            string("RequestedDuration", "Requested certificate lifetime."),
+            string("Condition", "Approval and issuance state."),
         ]
     }
 
@@ -174,7 +174,7 @@ impl Rules for CertificateSigningRequest {
     }
 }
 
-/// What becomes of the conditions by the word of a signer, who says nothing about the approval, or repeats it.
+/// Merges the conditions from a signer's status update, which may omit or repeat the approval but cannot change it.
 fn of_signer(said: Vec<Value>, old: &[Value]) -> Vec<Value> {
     let same =
         |all: &[Value], it: &Value| all.iter().find(|one| one["type"] == it["type"]).cloned();
@@ -263,7 +263,7 @@ mod tests {
         json!({"type": "Approved", "status": "True", "reason": "ByHand"})
     }
 
-    /// What a write of a part makes of a stored request, and what speaks against it.
+    /// Applies a subresource update to a stored request. Returns the result and the validation errors.
     fn write(part: &str, old: &Value, status: &Value) -> (Value, Vec<String>) {
         let definition = &of("CertificateSigningRequest").definition;
         let mut new = request(&json!({"signerName": "another"}), status);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_is_written_apart() {
+    fn csr_subresources_update_only_their_own_fields() {
         let old = request(&good(), &json!({}));
         let certificate = json!({"certificate": "AA==", "conditions": [approved()]});
         let (approved_now, causes) = write(APPROVAL, &old, &certificate);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_decided_stays() {
+    fn csr_approval_and_certificate_are_immutable() {
         let signed = json!({"certificate": "AA==", "conditions": [approved()]});
         let old = request(&good(), &signed);
         let denied = json!({"type": "Denied", "status": "True"});
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_nobody_could_sign_are_refused() {
+    fn csr_with_invalid_spec_is_rejected() {
         for (field, value, cause) in [
             ("usages", json!([]), "spec.usages: Required value"),
             ("usages", json!(["any", "any"]), r#"spec.usages[1]: Duplicate value: "any""#),

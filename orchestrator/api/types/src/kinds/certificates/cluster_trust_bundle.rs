@@ -1,7 +1,7 @@
-//! ClusterTrustBundle: certificates of authorities that pods may trust, those of a signer or of nobody in particular (KEP-3257).
+//! ClusterTrustBundle: CA certificates that pods can trust, optionally linked to a signer (KEP-3257).
 //!
-//! A signer's bundles have its name before their own, so nobody takes a name that is another's. Whether the certificates are those of
-//! authorities is looked at by the API's admission; here is what can be told of the object.
+//! A signer's bundles are prefixed with its name, which prevents name squatting. This module validates the object; the API server's
+//! admission checks that the certificates are CAs.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use crate::{GroupResource, names, object};
 pub const RESOURCE: GroupResource =
     GroupResource::new("certificates.k8s.io", "clustertrustbundles");
 
-/// Kubernetes' figure. All authorities that a browser knows take a quarter of it.
+/// Kubernetes' limit. A browser's entire root store takes a quarter of it.
 const BUNDLE_BYTES: usize = 1024 * 1024;
 
-/// What the names of a signer's bundles begin with: `example.com:signer:`.
+/// The name prefix of a signer's bundles: `example.com:signer:`.
 #[must_use]
 pub fn prefix(signer: &str) -> String {
     format!("{}:", signer.replace('/', ":"))
@@ -36,7 +36,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// The reasons why a text is the name of no bundle, whatever its signer.
+/// Validates a bundle name independently of its signer.
 pub(crate) fn name_reasons(name: &str) -> Vec<String> {
     let parts: Vec<&str> = name.split(':').collect();
     match parts[..] {
@@ -66,7 +66,7 @@ impl Rules for ClusterTrustBundle {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("SignerName", "Whose certificates it vouches for.")]
+        vec![NAME, string("SignerName", "Signer whose certificates the bundle verifies.")]
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
@@ -74,19 +74,19 @@ impl Rules for ClusterTrustBundle {
     }
 }
 
-/// The name says whose the bundle is.
+/// Checks that the bundle's name matches its signer.
 fn belongs(report: &mut Report, name: &str, signer: &str) {
     let (metadata, spec) = (Path::Root.child("metadata"), Path::Root.child("spec"));
     if signer.is_empty() {
         if name.contains(':') {
-            report.invalid(&metadata.child("name"), name, "may have no ':' without a signerName");
+            report.invalid(&metadata.child("name"), name, "must not contain ':' without a signerName");
         }
         return;
     }
     signer::name(report, &spec.child("signerName"), signer);
     let prefix = prefix(signer);
     if !name.starts_with(&prefix) {
-        let why = format!("must begin with {prefix:?}, after its signerName");
+        let why = format!("must begin with {prefix:?}, which is derived from signerName");
         report.invalid(&metadata.child("name"), name, &why);
     }
 }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_is_named_after_its_signer_and_holds_each_anchor_once() {
+    fn trust_bundle_requires_signer_prefix_and_unique_anchors() {
         let definition = &of("ClusterTrustBundle").definition;
         for (bundle, cause) in [
             (bundle("roots", "", &[1, 2]), None),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn anchors_change_and_the_signer_does_not() {
+    fn trust_bundle_anchors_are_mutable_but_signer_is_not() {
         let definition = &of("ClusterTrustBundle").definition;
         let old = bundle("a.b:c:v1", "a.b/c", &[1]);
         assert_eq!(validation::update(definition, &bundle("a.b:c:v1", "a.b/c", &[2]), &old), []);

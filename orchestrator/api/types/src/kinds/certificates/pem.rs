@@ -1,34 +1,34 @@
-//! Certificates as text (RFC 7468). What is in them is read by the API's admission.
+//! PEM encoding of certificates (RFC 7468). The API server's admission parses their content.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// What a refusal quotes in the place of such a text, which is long and may hold a key by mistake.
+/// Placeholder for PEM text in validation errors. The text is long and may accidentally contain a private key.
 pub const OMITTED: &str = "<value omitted>";
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
-/// So many bytes make a line of 64 letters.
+/// Bytes per line of 64 base64 characters.
 const LINE_BYTES: usize = 48;
 
-/// Why a text is no row of certificates. Blocks are counted from 0.
+/// An error in a PEM certificate list. Blocks are numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    /// A key, for example.
-    #[error("block {0} is no CERTIFICATE")]
+    /// The block has another type, such as a key.
+    #[error("block {0} is not a CERTIFICATE")]
     Label(usize),
-    /// The text is cut off.
-    #[error("block {0} has no end")]
+    /// The text is truncated.
+    #[error("block {0} has no END line")]
     Open(usize),
-    /// Headers are such.
-    #[error("block {0} holds something else than base64")]
+    /// The block has non-base64 content, such as headers.
+    #[error("block {0} is not valid base64")]
     Content(usize),
 }
 
-/// The certificates of a text in DER, in its order. What stands between them is passed over.
+/// Decodes the certificates to DER, in order. Text between blocks is ignored.
 ///
 /// # Errors
-/// At the first block that is something else.
+/// At the first block that is not a certificate.
 pub fn read(text: &str) -> Result<Vec<Vec<u8>>, PemError> {
     let (mut all, mut lines) = (Vec::new(), text.lines().map(str::trim));
     while let Some(first) = lines.find(|line| line.starts_with("-----BEGIN ")) {
@@ -47,7 +47,7 @@ pub fn read(text: &str) -> Result<Vec<Vec<u8>>, PemError> {
     Ok(all)
 }
 
-/// These certificates in the strict form, with nothing between them.
+/// Encodes certificates as strict PEM, with no text between them.
 pub fn write(certificates: impl IntoIterator<Item = Vec<u8>>) -> String {
     let block = |der: Vec<u8>| {
         let lines: Vec<String> = der.chunks(LINE_BYTES).map(|line| STANDARD.encode(line)).collect();
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_certificates_of_a_text_are_kept() {
+    fn pem_parser_ignores_text_between_certificates() {
         let loose =
             format!("ours\r\n{BEGIN}\r\n AQ\r\nID\r\n{END}\r\n# theirs\n{BEGIN}\nBA==\n{END}");
         let found = read(&loose).expect("two");
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_no_certificate_is_named() {
+    fn pem_error_identifies_the_invalid_block() {
         for (second, error) in [
             ("-----BEGIN PUBLIC KEY-----\nAQID\n".to_owned(), PemError::Label(1)),
             (format!("{BEGIN}\nAQID\n"), PemError::Open(1)),

@@ -1,11 +1,11 @@
-//! PodCertificateRequest: a node has made a key for one of its pods, and asks a signer for a certificate (KEP-4317).
+//! PodCertificateRequest: a node's request to a signer for a pod certificate, with a key that the node generated (KEP-4317).
 //!
 //! ```text
-//!  made by the node: the key, the pod, its signer ──► status, once: Issued with the chain and its times, or Denied, or Failed
+//!  created by the node: key, pod, signer ──► status, set once: Issued with the chain and its times, or Denied, or Failed
 //! ```
 //!
-//! Nobody approves in between. That the pod is the node's, and what the request and the chain say in DER, is looked at by the API's
-//! admission; here is what can be told of the object.
+//! There is no approval step. This module validates the object; the API server's admission checks that the pod belongs to the node, and the
+//! DER content of the request and the chain.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -26,17 +26,17 @@ pub const RESOURCE: GroupResource =
 
 /// The condition of a request that has its certificate.
 pub const ISSUED: &str = "Issued";
-/// What a signer can answer.
+/// The terminal conditions that a signer can set.
 const VERDICTS: [&str; 3] = [DENIED, FAILED, ISSUED];
-/// What comes with [`ISSUED`], and with nothing else.
+/// Status fields that are set only with [`ISSUED`].
 const ISSUE: [&str; 4] = ["certificateChain", "notBefore", "beginRefreshAt", "notAfter"];
 
-/// The shortest life of a certificate. This and all that follow are Kubernetes' figures.
+/// Minimum certificate lifetime. This and the following limits are Kubernetes'.
 const SECONDS_MIN: i64 = 3600;
-/// The longest life where nobody says, and that which Kubernetes' own signers can be asked for.
+/// The default maximum lifetime, and the limit for kubernetes.io signers.
 const SECONDS_DAY: i64 = 24 * 3600;
 const SECONDS_MAX: i64 = 91 * SECONDS_DAY;
-/// A certificate is replaced no nearer to either of its ends.
+/// Minimum distance of the refresh time from either end of the validity period.
 const MARGIN_SECONDS: i64 = 600;
 const REQUEST_BYTES: usize = 10 * 1024;
 const CHAIN_BYTES: usize = 100 * 1024;
@@ -54,7 +54,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// What a request has from the source of a pod's volume: the signer, the life, and what stands in the field `notes`.
+/// Validates the fields shared with the pod's volume source: the signer, the lifetime and the user annotations in the field `notes`.
 pub(crate) fn validate_wish(report: &mut Report, path: &Path<'_>, wish: &Value, notes: &str) {
     let name = text(wish, "signerName");
     signer::name(report, &path.child("signerName"), name);
@@ -70,7 +70,7 @@ pub(crate) fn validate_wish(report: &mut Report, path: &Path<'_>, wish: &Value, 
     for (key, value) in entries(wish, notes) {
         report.reasons(&path, key, names::qualified_name(&key.to_lowercase()));
         if !key.contains('/') {
-            report.invalid(&path, key, "must have a domain before it, as in 'example.com/name'");
+            report.invalid(&path, key, "must have a domain prefix, as in 'example.com/name'");
         }
         bytes += key.len() + value.as_str().map_or(0, str::len);
     }
@@ -86,7 +86,7 @@ impl Rules for PodCertificateRequest {
         defaults::absent(child_mut(map_of(object), "spec"), "maxExpirationSeconds", SECONDS_DAY);
     }
 
-    /// Nobody makes a request that is answered already.
+    /// Clears the status, so that a request cannot be created already issued.
     fn prepare_create(&self, object: &mut Value) {
         map_of(object).insert("status".to_owned(), json!({}));
     }
@@ -105,7 +105,7 @@ impl Rules for PodCertificateRequest {
                 report.required(&path.child(field), "");
             }
         }
-        // Four letters of base64 are three bytes.
+        // Four base64 characters encode three bytes.
         if text(spec, "stubPKCS10Request").len() / 4 * 3 > REQUEST_BYTES {
             let why = format!("may not be more than {REQUEST_BYTES} bytes");
             report.too_long(&path.child("stubPKCS10Request"), &why);
@@ -116,7 +116,7 @@ impl Rules for PodCertificateRequest {
         let (path, status) = (Path::Root.child("status"), &object["status"]);
         if !list_at(old, &["status", "conditions"]).is_empty() {
             if *status != old["status"] {
-                report.forbidden(&path, "may not change once the request is answered");
+                report.forbidden(&path, "may not change once the request is issued, denied or failed");
             }
             return;
         }
@@ -142,12 +142,12 @@ impl Rules for PodCertificateRequest {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("PodName", "Which pod is to have the certificate."),
-            string("ServiceAccountName", "Who that pod is."),
-            string("NodeName", "Where it runs."),
-            string("SignerName", "Who is to sign it."),
-            string("State", "What the signer has answered."),
-            string("UnverifiedUserAnnotations", "What the pod's author tells the signer.").wide(),
+            string("PodName", "Pod that receives the certificate."),
+            string("ServiceAccountName", "Service account of the pod."),
+            string("NodeName", "Node of the pod."),
+            string("SignerName", "Requested signer."),
+            string("State", "Signer's decision."),
+            string("UnverifiedUserAnnotations", "Annotations that the pod's author passes to the signer.").wide(),
         ]
     }
 
@@ -166,7 +166,7 @@ impl Rules for PodCertificateRequest {
     }
 }
 
-/// One verdict, or none yet.
+/// Allows at most one terminal condition.
 fn conditions(report: &mut Report, list: &Path<'_>, conditions: &[Value]) {
     if conditions.len() > 1 {
         report.too_many(list, conditions.len(), 1);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_names_all_that_it_is_about_and_never_changes() {
+    fn pod_certificate_request_spec_is_complete_and_immutable() {
         let definition = &of("PodCertificateRequest").definition;
         let good = request(json!({}));
         assert_eq!(validation::create(definition, &good), []);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signer_answers_once_and_with_times_that_fit() {
+    fn pod_certificate_status_is_set_once_with_valid_times() {
         let definition = &of("PodCertificateRequest").definition;
         let write = |new: Value, old: Value| {
             fields(validation::update_part(definition, "status", &request(new), &request(old)))

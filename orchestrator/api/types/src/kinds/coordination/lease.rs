@@ -1,4 +1,4 @@
-//! Lease: who holds something for now.
+//! Lease validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -12,9 +12,9 @@ use crate::validation::{Path, Report};
 /// `leases.coordination.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("coordination.k8s.io", "leases");
 
-/// The one in `kube-system` that says who leads the cluster.
+/// The Lease in `kube-system` that identifies the cluster's leader.
 pub const LEADER: &str = "podium-leader";
-/// Its annotation while the leader has more to do than it can: how far it is behind, for people.
+/// Annotation on the leader's Lease with a human-readable backlog, present while the leader is overloaded.
 pub const BEHIND: &str = "podium.dev/behind";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -39,7 +39,7 @@ impl Rules for Lease {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Holder", "Who holds the lease."), AGE]
+        vec![NAME, string("Holder", "Holder of the lease."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

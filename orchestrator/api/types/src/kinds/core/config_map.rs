@@ -1,4 +1,4 @@
-//! ConfigMap: settings that pods take as files or variables.
+//! ConfigMap validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::validation::{Path, Report, entries};
 /// `configmaps`
 pub const RESOURCE: GroupResource = GroupResource::new("", "configmaps");
 
-/// What fits into one object of the store.
+/// Maximum data size, which fits in one stored object.
 pub(super) const CONTENT_BYTES: usize = 1024 * 1024;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -50,7 +50,7 @@ impl Rules for ConfigMap {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Data", "How many entries it has."), AGE]
+        vec![NAME, string("Data", "Number of entries."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -58,7 +58,7 @@ impl Rules for ConfigMap {
     }
 }
 
-/// Types never change; nothing of what was declared immutable does.
+/// Rejects a change of type, and changes to an object that is marked immutable.
 pub(super) fn immutable(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     report.immutable(&root.child("type"), at(new, &["type"]), at(old, &["type"]));
@@ -75,7 +75,7 @@ pub(super) fn immutable(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// How many bytes base64 stands for.
+/// The decoded length of a base64 string.
 pub(super) fn decoded_bytes(value: &Value) -> usize {
     let text = value.as_str().unwrap_or_default();
     text.trim_end_matches('=').len() * 3 / 4

@@ -1,5 +1,5 @@
-//! Endpoints: the addresses behind a Service, all in one object. Slices have taken its place; this is for those who still read or
-//! write it. That of a Service with a selector follows its slices; what a user writes for one without becomes slices.
+//! Endpoints: the legacy predecessor of EndpointSlice, kept for clients that still use it. For a Service with a selector, it is derived
+//! from the slices. For a Service without one, user-written Endpoints are mirrored into slices.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use crate::{GroupResource, names};
 /// `endpoints`
 pub const RESOURCE: GroupResource = GroupResource::new("", "endpoints");
 
-/// More than this many addresses are counted, not shown.
+/// Maximum addresses shown in a table cell. The rest are only counted.
 const SHOWN: usize = 3;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -119,7 +119,7 @@ fn ready(object: &Value) -> String {
     }
 }
 
-/// The Endpoints of the Service through which pods reach the API; its slice is made beside it.
+/// Builds the Endpoints of the Service through which pods reach the API server. Its EndpointSlice is created separately.
 #[must_use]
 pub fn of_servers(name: &str, labels: Value, servers: &[IpAddr], port: u16) -> Value {
     let mut labels = labels;

@@ -1,6 +1,6 @@
-//! Event: something that happened to an object. Served by the core group and by `events.k8s.io`: one object, two spellings.
+//! Event, served by both the core group and `events.k8s.io` as two representations of one object.
 //!
-//! Events are stored as core/v1. Both conversions keep every field, so there and back gives the same object.
+//! Events are stored as core/v1. The conversions keep every field, so a round trip is lossless.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{GroupResource, namespace, time};
 /// `events` of the core group: the form in which events are stored.
 pub const RESOURCE: GroupResource = GroupResource::new("", "events");
 
-/// What both groups let select of the object that an event is about.
+/// The involved object's fields that both groups support in field selectors.
 const ABOUT: [&str; 7] =
     ["kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath"];
 
@@ -40,7 +40,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     definition
 }
 
-/// Who reported it: older clients say so in `source`.
+/// The reporting component. Older clients set it in `source`.
 fn source_of(event: &Value, _: &str) -> String {
     let component = str_at(event, &["source", "component"]).filter(|it| !it.is_empty());
     let component = component.or_else(|| str_at(event, &["reportingComponent"]));
@@ -50,7 +50,7 @@ fn source_of(event: &Value, _: &str) -> String {
 struct Event;
 
 impl Rules for Event {
-    /// Clients write events in many ways, so those have only to be about something in their own namespace.
+    /// Clients fill in Events in many ways, so the only requirement is that the involved object is in the Event's namespace.
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         if old.is_some() {
             return;
@@ -65,15 +65,15 @@ impl Rules for Event {
 
     fn columns(&self) -> Vec<Column> {
         vec![
-            string("Last Seen", "The time since it happened last."),
+            string("Last Seen", "Time since the last occurrence."),
             string("Type", "Normal or Warning."),
-            string("Reason", "Why it was recorded, in one word."),
-            string("Object", "What it is about."),
-            string("Subobject", "The part of the object that it is about.").wide(),
-            string("Source", "Who recorded it.").wide(),
-            string("Message", "What happened."),
-            string("First Seen", "The time since it happened first.").wide(),
-            string("Count", "How often it happened.").wide(),
+            string("Reason", "Machine-readable reason."),
+            string("Object", "Involved object."),
+            string("Subobject", "Involved part of the object.").wide(),
+            string("Source", "Reporting component.").wide(),
+            string("Message", "Description of the event."),
+            string("First Seen", "Time since the first occurrence.").wide(),
+            string("Count", "Number of occurrences.").wide(),
             NAME.wide(),
         ]
     }
@@ -172,7 +172,7 @@ mod tests {
     use crate::schema::{FieldValidation, check};
 
     #[test]
-    fn an_event_survives_the_way_to_the_other_group_and_back() {
+    fn event_conversion_between_groups_round_trips() {
         let core = json!({
             "apiVersion": "v1", "kind": "Event", "metadata": {"name": "e", "namespace": "n"},
             "involvedObject": {"kind": "Pod", "name": "p"}, "message": "m", "reason": "Killing", "type": "Normal", "count": 2,

@@ -1,4 +1,4 @@
-//! LimitRange: how much one container or pod of a namespace may ask for, and what it has if it does not say.
+//! LimitRange: per-container and per-pod resource bounds and defaults in a namespace.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -16,7 +16,7 @@ use crate::validation::{Path, Report, text};
 /// `limitranges`
 pub const RESOURCE: GroupResource = GroupResource::new("", "limitranges");
 
-/// From the smallest to the largest: none may be above a later one.
+/// The fields in ascending order. None may exceed a later one.
 const ORDER: [(&str, &str); 4] =
     [("min", "min"), ("defaultRequest", "default request"), ("default", "default"), ("max", "max")];
 
@@ -27,7 +27,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct LimitRange;
 
 impl Rules for LimitRange {
-    /// What a container has that says nothing: its limit is the largest allowed, its request the limit or the smallest.
+    /// For containers, the default limit falls back to max, and the default request to the default limit or else to min.
     fn set_defaults(&self, object: &mut Value) {
         for limit in each(child_mut(map_of(object), "spec"), "limits") {
             if limit.get("type").is_some_and(|of| of == "Container") {
@@ -54,7 +54,7 @@ impl Rules for LimitRange {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, Column::new("date", "Created At", "When the object was made.")]
+        vec![NAME, Column::new("date", "Created At", "Creation time.")]
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
@@ -63,7 +63,7 @@ impl Rules for LimitRange {
     }
 }
 
-/// Gives the amounts of one field that it does not name the values that they have in another.
+/// Copies the quantities that `field` lacks from the field `from`.
 fn fill(limit: &mut Map<String, Value>, field: &str, from: &str) {
     let Some(Value::Object(source)) = limit.get(from).cloned() else { return };
     let target = child_mut(limit, field);

@@ -1,4 +1,4 @@
-//! Namespace: a room for names.
+//! Namespace defaulting, validation and annotations.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::validation::{Path, Report, items};
 /// `namespaces`
 pub const RESOURCE: GroupResource = GroupResource::new("", "namespaces");
 
-/// The annotation that makes a namespace a tenant: how much of the cluster is its due, beside the weights of other tenants.
+/// The annotation that makes a namespace a tenant and sets its fair-share weight relative to other tenants.
 pub const WEIGHT: &str = "podium.dev/weight";
 
 /// The annotation of `kube-system` that holds the cluster's eviction delay: seconds from a node's last heartbeat until its pods are evicted.
@@ -32,7 +32,7 @@ pub fn parse_eviction_delay(seconds: &str) -> Option<Duration> {
     seconds.parse().ok().filter(|it| (5..=3600).contains(it)).map(Duration::from_secs)
 }
 
-/// Namespaces go one by one.
+/// Namespaces do not support deletecollection.
 const VERBS: &[Verb] =
     &[Verb::Create, Verb::Delete, Verb::Get, Verb::List, Verb::Patch, Verb::Update, Verb::Watch];
 const MERGE: &[MergeMarker] = &[("NamespaceStatus", "conditions", by("type"))];
@@ -106,7 +106,7 @@ impl Rules for Namespace {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Status", "Whether the namespace is in use, or going."), AGE]
+        vec![NAME, string("Status", "Phase of the namespace: Active or Terminating."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -1,4 +1,4 @@
-//! Node: a machine as something that runs pods.
+//! Node defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,7 +18,7 @@ use crate::validation::{Path, Report, items, metadata, range, text};
 /// `nodes`
 pub const RESOURCE: GroupResource = GroupResource::new("", "nodes");
 
-/// The label, with the value `true`, of a machine that reaches the others and cannot be reached by them.
+/// Label set to `true` on a machine that can connect to other machines but cannot accept connections from them.
 pub const BEHIND_NAT: &str = "podium.dev/behind-nat";
 
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "PreferNoSchedule"];
@@ -40,7 +40,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// Whether it has the label [`BEHIND_NAT`].
+/// Whether the node has the label [`BEHIND_NAT`].
 #[must_use]
 pub fn is_behind_nat(node: &k8s_openapi::api::core::v1::Node) -> bool {
     node.metadata.labels.as_ref().and_then(|it| it.get(BEHIND_NAT)).is_some_and(|it| it == "true")
@@ -67,15 +67,15 @@ impl Rules for Node {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Status", "Whether the node is ready, and whether it takes pods."),
+            string("Status", "Whether the node is ready and schedulable."),
             string("Roles", "The roles of the node."),
             AGE,
             string("Version", "The version that the node runs."),
-            string("Internal-IP", "Its address within the cluster.").wide(),
-            string("External-IP", "Its address outside of the cluster.").wide(),
+            string("Internal-IP", "Internal IP address of the node.").wide(),
+            string("External-IP", "External IP address of the node.").wide(),
             string("OS-Image", "The operating system of the node.").wide(),
-            string("Kernel-Version", "The release of its kernel.").wide(),
-            string("Container-Runtime", "What runs its containers.").wide(),
+            string("Kernel-Version", "Kernel release.").wide(),
+            string("Container-Runtime", "Container runtime of the node.").wide(),
         ]
     }
 
@@ -114,7 +114,7 @@ fn immutable(report: &mut Report, new: &Value, old: &Value) {
     for field in ["podCIDRs", "podCIDR", "providerID"] {
         let (new, old) = (at(new, &["spec", field]), at(old, &["spec", field]));
         let set = !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
-        // A cluster may get its second family while it runs.
+        // A running cluster can be converted to dual-stack.
         let gains = matches!((new.as_array(), old.as_array()),
             (Some(new), Some(old)) if new.len() == 2 && new.starts_with(old));
         if set && new != old && !gains {

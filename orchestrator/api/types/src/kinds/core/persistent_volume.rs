@@ -1,4 +1,4 @@
-//! PersistentVolume: bytes that outlive pods, and the way to them.
+//! PersistentVolume (PV) defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -17,9 +17,9 @@ use crate::{GroupResource, names};
 /// `persistentvolumes`
 pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumes");
 
-/// The sources that nodes can open.
+/// The volume sources that nodes support.
 const SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
-/// The fields of the spec that are no source.
+/// The spec fields that are not volume sources.
 const GENERAL: [&str; 9] = [
     "accessModes",
     "capacity",
@@ -32,7 +32,7 @@ const GENERAL: [&str; 9] = [
     "volumeMode",
 ];
 const POLICY: &str = "persistentVolumeReclaimPolicy";
-/// The Secrets that a driver is given, by occasion.
+/// The Secret references passed to a CSI driver, one per operation.
 const SECRETS: [&str; 5] = [
     "controllerExpandSecretRef",
     "controllerPublishSecretRef",
@@ -111,16 +111,16 @@ impl Rules for Volume {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Capacity", "How large it is."),
-            string("Access Modes", "Who may have it open at once."),
-            string("Reclaim Policy", "What becomes of it when its claim is gone."),
-            string("Status", "Whether a claim has it."),
-            string("Claim", "Which that is."),
-            string("StorageClass", "Of what sort it is."),
-            string("VolumeAttributesClass", "How it is tuned."),
-            string("Reason", "Why it has failed."),
+            string("Capacity", "Capacity of the volume."),
+            string("Access Modes", "Access modes of the volume."),
+            string("Reclaim Policy", "Action taken when the volume is released from its claim."),
+            string("Status", "Phase of the volume."),
+            string("Claim", "Bound PersistentVolumeClaim."),
+            string("StorageClass", "StorageClass of the volume."),
+            string("VolumeAttributesClass", "VolumeAttributesClass of the volume."),
+            string("Reason", "Reason for a failure."),
             AGE,
-            string("VolumeMode", "Whether it is a file system or a device.").wide(),
+            string("VolumeMode", "Filesystem or Block.").wide(),
         ]
     }
 
@@ -174,7 +174,7 @@ fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
         report.invalid(
             &path.child("volumeMode"),
             "Block",
-            "only csi and local volumes can be devices",
+            "only csi and local volumes support block mode",
         );
     }
     if kind != "csi" && !spec["volumeAttributesClassName"].is_null() {
@@ -197,9 +197,9 @@ fn csi(report: &mut Report, path: &Path<'_>, source: &Value) {
     }
 }
 
-/// The source `nfs`, of a volume or of a pod.
+/// Validates the `nfs` source of a PersistentVolume or a pod.
 pub(crate) fn validate_nfs(report: &mut Report, path: &Path<'_>, source: &Value) {
-    // The kernel is given it among options, which commas keep apart.
+    // The server name is passed to the kernel in a comma-separated option list.
     report.name(&path.child("server"), &source["server"], |server| {
         let is_plain = server.chars().all(|it| it.is_ascii_alphanumeric() || ".-_:[]".contains(it));
         Vec::from_iter((!is_plain).then(|| "must be a host name or an address".to_owned()))
@@ -222,7 +222,7 @@ fn affinity(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// The Secrets for growing may be named later.
+/// Strips the expansion Secret references, which may be set after creation.
 fn without_expansion(source: &Value) -> Value {
     let mut source = source.clone();
     if let Some(fields) = source.as_object_mut() {

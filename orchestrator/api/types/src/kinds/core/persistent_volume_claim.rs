@@ -1,4 +1,4 @@
-//! PersistentVolumeClaim: a request for a volume, which outlives the pods that use it.
+//! PersistentVolumeClaim (PVC) defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -34,7 +34,7 @@ impl Rules for Claim {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
         spec_defaults(spec);
-        // The two fields say the same, for readers of either.
+        // Keep dataSource and dataSourceRef in sync, for clients that read only one.
         let source = spec.get("dataSource").or_else(|| spec.get("dataSourceRef")).cloned();
         if let Some(source) = source.filter(|it| it.is_object() && it["namespace"].is_null()) {
             absent(spec, "dataSource", source.clone());
@@ -65,14 +65,14 @@ impl Rules for Claim {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Status", "Whether it has its volume."),
-            string("Volume", "Which that is."),
-            string("Capacity", "How large that is."),
-            string("Access Modes", "Who may have it open at once."),
-            string("StorageClass", "Of what sort it is."),
-            string("VolumeAttributesClass", "How it is tuned."),
+            string("Status", "Phase of the claim."),
+            string("Volume", "Bound PersistentVolume."),
+            string("Capacity", "Capacity of the bound volume."),
+            string("Access Modes", "Access modes of the bound volume."),
+            string("StorageClass", "StorageClass of the claim."),
+            string("VolumeAttributesClass", "VolumeAttributesClass of the claim."),
             AGE,
-            string("VolumeMode", "Whether it is a file system or a device.").wide(),
+            string("VolumeMode", "Filesystem or Block.").wide(),
         ]
     }
 
@@ -91,12 +91,12 @@ impl Rules for Claim {
     }
 }
 
-/// Of a claim, or of a template of one.
+/// Defaults the spec of a PVC or a PVC template.
 pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
     text_or(spec, "volumeMode", "Filesystem");
 }
 
-/// Of a claim, or of a template of one.
+/// Validates the spec of a PVC or a PVC template.
 pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     validate_shared(report, path, spec);
     label_selector(report, &path.child("selector"), &spec["selector"]);
@@ -117,7 +117,7 @@ pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
     }
 }
 
-/// What claims and volumes both say.
+/// Validates the fields common to PVCs and PersistentVolumes.
 pub(super) fn validate_shared(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let (list, modes) = (path.child("accessModes"), items(spec, "accessModes"));
     if modes.is_empty() {
@@ -139,7 +139,7 @@ pub(super) fn validate_shared(report: &mut Report, path: &Path<'_>, spec: &Value
     }
 }
 
-/// An amount of storage must be there, and above zero.
+/// Requires a positive storage quantity.
 pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
     match quantity::of(amount) {
         None => report.required(path, ""),
@@ -150,7 +150,7 @@ pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
     }
 }
 
-/// An amount that is there must not be below zero.
+/// Rejects a negative quantity, if one is set.
 pub(crate) fn not_negative(report: &mut Report, path: &Path<'_>, amount: &Value) {
     if quantity::of(amount).is_some_and(crate::Quantity::is_negative) {
         report.invalid(path, amount.clone(), "must be greater than or equal to 0");
@@ -169,7 +169,7 @@ fn data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
     }
 }
 
-/// Volume and class are named once; size and attributes change when there is a volume; nothing else does.
+/// Validates an update. The volume and class can be set once, size and attributes can change while bound, and everything else is immutable.
 fn changes(report: &mut Report, new: &Value, old: &Value) {
     let (path, is_bound) = (Path::Root.child("spec"), old["status"]["phase"] == "Bound");
     let fixed = |claim: &Value| {
@@ -191,7 +191,7 @@ fn changes(report: &mut Report, new: &Value, old: &Value) {
         let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
         report.forbidden(&path, detail);
     }
-    // A size that the driver cannot give may be taken back, as far as it was not given.
+    // After a failed expansion, the request may be lowered as long as it stays above the actual capacity.
     let has = quantity::of(at(old, &["status", "capacity", "storage"]));
     let wants = storage::requested(new);
     if wants < storage::requested(old) && has.is_none_or(|has| wants <= has) {
@@ -202,7 +202,7 @@ fn changes(report: &mut Report, new: &Value, old: &Value) {
     let is_tuned = !text(&old["status"], "currentVolumeAttributesClassName").is_empty();
     let names_one = |claim: &Value| !text(&claim["spec"], ATTRIBUTES).is_empty();
     if is_tuned && names_one(old) && !names_one(new) {
-        report.forbidden(&path.child(ATTRIBUTES), "may not be taken away once a class is applied");
+        report.forbidden(&path.child(ATTRIBUTES), "may not be removed once a class is applied");
     }
     let older = |claim| at(claim, &["metadata", "annotations", CLASS_BETA]);
     let metadata = Path::Root.child("metadata");

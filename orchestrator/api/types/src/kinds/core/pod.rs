@@ -1,4 +1,4 @@
-//! Pod: containers that run together on one node.
+//! The Pod resource: subresources, field selectors, merge keys and table columns.
 
 mod columns;
 mod defaults;
@@ -30,16 +30,16 @@ pub(crate) use validation::{template as validate_template, tolerations as valida
 /// `pods`
 pub const RESOURCE: GroupResource = GroupResource::new("", "pods");
 
-/// The condition of a pod that the cluster ends, for reasons of its own.
+/// The condition of a pod that the cluster is terminating because of a disruption.
 pub const DISRUPTED: &str = "DisruptionTarget";
 
-/// The part by which containers for debugging are added to a pod.
+/// The subresource that adds ephemeral debug containers.
 pub const EPHEMERAL_CONTAINERS: &str = "ephemeralcontainers";
-/// The part by which CPU and memory of a pod's containers are changed.
+/// The subresource that changes containers' CPU and memory in place.
 pub const RESIZE: &str = "resize";
-/// The condition of a pod whose node has no room for its new size.
+/// The condition of a pod whose node lacks capacity for a resize.
 pub const RESIZE_PENDING: &str = "PodResizePending";
-/// The reason of that condition if the node will never have room.
+/// The reason of a pending resize that can never fit on the node.
 pub const INFEASIBLE: &str = "Infeasible";
 
 const STREAM: &[Verb] = &[Verb::Create, Verb::Get];
@@ -158,14 +158,14 @@ impl Rules for Pod {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Ready", "How many of the pod's containers are ready."),
-            string("Status", "What the pod is doing, or why it is not."),
-            string("Restarts", "How often its containers were restarted, and when last."),
+            string("Ready", "Number of ready containers."),
+            string("Status", "Aggregate status of the pod's containers."),
+            string("Restarts", "Number of container restarts, and the time since the last one."),
             AGE,
             string("IP", "The pod's address.").wide(),
-            string("Node", "The node it runs on.").wide(),
-            string("Nominated Node", "The node that makes room for it.").wide(),
-            string("Readiness Gates", "How many of its readiness gates are open.").wide(),
+            string("Node", "Node on which the pod runs.").wide(),
+            string("Nominated Node", "Node on which pods are being preempted for this pod.").wide(),
+            string("Readiness Gates", "Number of satisfied readiness gates.").wide(),
         ]
     }
 

@@ -1,4 +1,4 @@
-//! PodTemplate: a description of pods that somebody else makes.
+//! PodTemplate defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -39,7 +39,7 @@ impl Rules for PodTemplate {
             NAME,
             string("Containers", "The names of the containers in the template."),
             string("Images", "The images of the containers in the template."),
-            string("Pod Labels", "The labels of pods made of the template."),
+            string("Pod Labels", "Labels of the pods created from the template."),
         ]
     }
 

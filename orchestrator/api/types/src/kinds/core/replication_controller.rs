@@ -1,4 +1,4 @@
-//! ReplicationController: the ReplicaSet's forerunner, whose selector is a plain map of labels.
+//! ReplicationController: the predecessor of ReplicaSet, with a plain label map as its selector.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "replicationcontrolle
 
 const MERGE: &[MergeMarker] = &[("ReplicationControllerStatus", "conditions", by("type"))];
 
-/// The ReplicaSet that says the same.
+/// Converts to the equivalent ReplicaSet.
 #[must_use]
 pub fn as_replica_set(object: &Value) -> Value {
     let mut set = object.clone();
@@ -60,7 +60,7 @@ impl Rules for ReplicationController {
         ReplicaSet.prepare_create(object);
     }
 
-    /// Its selector may change.
+    /// The selector is mutable.
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         workload::validate(report, "replication controller", &as_replica_set(object)["spec"]);
     }

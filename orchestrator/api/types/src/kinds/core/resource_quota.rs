@@ -1,6 +1,6 @@
-//! ResourceQuota: how much the objects of a namespace may take together.
+//! ResourceQuota: limits on the total resource usage of a namespace.
 //!
-//! What an object takes is said in [`crate::quota`].
+//! [`crate::quota`] computes each object's usage.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ const SCOPES: [&str; 6] = [
 /// Scopes that exclude each other.
 const OPPOSITES: [[&str; 2]; 2] =
     [["BestEffort", "NotBestEffort"], ["NotTerminating", "Terminating"]];
-/// Amounts in whole pieces.
+/// Resources that require integer quantities.
 const WHOLE: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -77,8 +77,8 @@ impl Rules for ResourceQuota {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Request", "What is taken, of what may be."),
-            string("Limit", "The same for limits."),
+            string("Request", "Used and hard quota for requests and object counts."),
+            string("Limit", "Used and hard quota for limits."),
             AGE,
         ]
     }

@@ -1,4 +1,4 @@
-//! Secret: what pods take like a ConfigMap, and not everybody may read.
+//! Secret defaulting, validation and table columns.
 
 use base64::Engine as _;
 use jiff::Timestamp;
@@ -24,7 +24,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Secret;
 
 impl Rules for Secret {
-    /// `stringData` is another way to write `data`, and wins.
+    /// Merges `stringData` into `data`, overriding equal keys.
     fn set_defaults(&self, object: &mut Value) {
         let secret = map_of(object);
         text_or(secret, "type", "Opaque");
@@ -82,8 +82,8 @@ impl Rules for Secret {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Type", "What the secret is for."),
-            string("Data", "How many entries it has."),
+            string("Type", "Type of the Secret."),
+            string("Data", "Number of entries."),
             AGE,
         ]
     }

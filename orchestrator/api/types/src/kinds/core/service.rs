@@ -1,4 +1,4 @@
-//! Service: one name and address for many pods.
+//! The Service resource: subresources, update strategy and table columns.
 
 mod allocated;
 mod columns;
@@ -57,7 +57,7 @@ impl Rules for Service {
         external::follow_type(new, old);
     }
 
-    /// A cloud's controller sets and removes its finalizer by this way.
+    /// The cloud controller manager sets and removes its finalizer through the status subresource.
     fn metadata_of_status(&self) -> &'static [&'static str] {
         &["finalizers"]
     }
@@ -82,12 +82,12 @@ impl Rules for Service {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Type", "How the service is reached."),
-            string("Cluster-IP", "Its address within the cluster."),
-            string("External-IP", "Its addresses outside of the cluster."),
-            string("Port(s)", "Its ports, with those on the nodes, and their protocols."),
+            string("Type", "Type of the Service."),
+            string("Cluster-IP", "Cluster IP of the Service."),
+            string("External-IP", "External addresses of the Service."),
+            string("Port(s)", "Ports, with their node ports and protocols."),
             AGE,
-            string("Selector", "The labels of the pods that belong to it.").wide(),
+            string("Selector", "Label selector for the Service's pods.").wide(),
         ]
     }
 

@@ -1,4 +1,4 @@
-//! ServiceAccount: who a pod is to the API.
+//! ServiceAccount: a pod's API identity, with the token subresource.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::schema::{MergeMarker, by};
 /// `serviceaccounts`
 pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
 
-/// The account of pods that name none; every namespace has it.
+/// The account used by pods that specify none. It exists in every namespace.
 pub const DEFAULT: &str = "default";
 
 const MERGE: &[MergeMarker] = &[("ServiceAccount", "secrets", by("name"))];

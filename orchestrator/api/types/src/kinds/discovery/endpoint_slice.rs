@@ -1,4 +1,4 @@
-//! EndpointSlice: where some of a Service's pods are.
+//! EndpointSlice defaulting, validation and table columns.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("discovery.k8s.io", "endp
 const ENDPOINTS: usize = 1000;
 const ENDPOINT_ADDRESSES: usize = 100;
 const SLICE_PORTS: usize = 20_000;
-/// More than this many addresses or ports are counted, not shown.
+/// Maximum addresses or ports shown in a table cell. The rest are only counted.
 const SHOWN: usize = 3;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

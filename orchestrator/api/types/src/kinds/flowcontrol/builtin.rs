@@ -1,7 +1,7 @@
-//! The flow schemas and priority levels that every cluster has, and what both kinds share.
+//! The default FlowSchemas and PriorityLevelConfigurations, and validation shared by both kinds.
 //!
-//! `exempt` and `catch-all` are Kubernetes' and cannot be changed. The others have its names and numbers, without those for programs that
-//! are parts of a voter here; an administrator may change them.
+//! `exempt` and `catch-all` are mandatory and immutable, as in Kubernetes. The others use Kubernetes' names and values and may be changed
+//! by an administrator. Those for control-plane components that run inside a Podium voter are omitted.
 
 use serde_json::{Value, json};
 
@@ -10,14 +10,14 @@ use crate::ObjectKey;
 use crate::object::{self, list_at};
 use crate::validation::{Path, Report, text};
 
-/// The schema of administrators, and their level.
+/// The name of the FlowSchema and priority level for administrators.
 pub const EXEMPT: &str = "exempt";
-/// The schema of what no other takes, and its level.
+/// The name of the FlowSchema and priority level for otherwise unmatched requests.
 pub const CATCH_ALL: &str = "catch-all";
 
 const API_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";
 
-/// All of them with where they are, the levels first.
+/// All default objects with their keys, priority levels first.
 #[must_use]
 pub fn objects() -> Vec<(ObjectKey, Value)> {
     let levels = levels().map(|it| (object::key_of(priority_level::RESOURCE, &it), it));
@@ -83,7 +83,7 @@ fn schema(name: &str, level: &str, precedence: u16, rule: &Value) -> Value {
     json!({"apiVersion": API_VERSION, "kind": "FlowSchema", "metadata": {"name": name}, "spec": spec})
 }
 
-/// An object that is called like a mandatory one among `all` says what that says.
+/// Requires an object named like a mandatory one in `all` to have the same spec.
 pub(super) fn check_fixed(report: &mut Report, object: &Value, all: &[Value]) {
     let name = object::name(object);
     if all.iter().any(|it| object::name(it) == name && it["spec"] != object["spec"]) {
@@ -92,7 +92,7 @@ pub(super) fn check_fixed(report: &mut Report, object: &Value, all: &[Value]) {
     }
 }
 
-/// Each condition has a type of its own.
+/// Requires unique condition types.
 pub(super) fn check_conditions(report: &mut Report, object: &Value) {
     let status = Path::Root.child("status");
     let (path, mut seen) = (status.child("conditions"), std::collections::BTreeSet::new());
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::{kinds, validation};
 
-    /// The fields that are refused when a standard object is called `mine`, or not, and has `value` at `pointer`.
+    /// Returns the invalid fields of a default object with `value` at `pointer`, optionally renamed to `mine`.
     fn refused(index: usize, is_mine: bool, pointer: &str, value: Value) -> Vec<String> {
         let (key, mut object) = objects().swap_remove(index);
         if is_mine {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn standard_objects_are_valid_and_have_their_defaults() {
+    fn default_flow_control_objects_are_valid_and_defaulted() {
         for (key, object) in objects() {
             let definition = &kinds::stored(&key.resource).expect("served").definition;
             let mut defaulted = object.clone();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn mandatory_objects_are_fixed_but_for_the_shares_of_the_exempt() {
+    fn mandatory_objects_are_immutable_except_exempt_shares() {
         assert_eq!(refused(1, false, "/spec/limited/lendablePercent", json!(1)), ["spec"]);
         assert_eq!(refused(11, false, "/spec/matchingPrecedence", json!(9)), ["spec"]);
         assert_eq!(refused(0, false, "/spec/exempt/lendablePercent", json!(1)), [""; 0]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_by_its_field() {
+    fn flow_control_validation_names_the_invalid_field() {
         let queuing = "/spec/limited/limitResponse/queuing";
         let rule = "/spec/rules/0";
         for (index, place, field, value, named) in [

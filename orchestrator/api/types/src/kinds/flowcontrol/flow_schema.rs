@@ -1,4 +1,4 @@
-//! FlowSchema: which requests belong to a priority level, and which of them are one flow.
+//! FlowSchema (API Priority and Fairness): assigns requests to a priority level and groups them into flows.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use crate::{GroupResource, names};
 pub const RESOURCE: GroupResource =
     GroupResource::new("flowcontrol.apiserver.k8s.io", "flowschemas");
 
-/// The condition that is true while its level is not there.
+/// The condition that is true while the referenced priority level does not exist.
 pub const DANGLING: &str = "Dangling";
 
 const MERGE: &[MergeMarker] = &[("FlowSchemaStatus", "conditions", by("type"))];
@@ -82,11 +82,11 @@ impl Rules for FlowSchema {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("PriorityLevel", "The level that its requests belong to."),
-            table::integer("MatchingPrecedence", "Of the schemas that match, the lowest counts."),
-            string("DistinguisherMethod", "What makes requests one flow."),
+            string("PriorityLevel", "Priority level of the matching requests."),
+            table::integer("MatchingPrecedence", "The matching schema with the lowest value applies."),
+            string("DistinguisherMethod", "Method that groups requests into flows."),
             AGE,
-            string("MissingPL", "Whether its level is not there."),
+            string("MissingPL", "Whether the priority level is missing."),
         ]
     }
 
@@ -184,7 +184,7 @@ fn path_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     }
 }
 
-/// What a list names, which must be something or `*` alone; nothing for `*`.
+/// Validates a list that must be non-empty and may contain `*` only alone. Returns its entries, or none for `*`.
 fn named<'a>(report: &mut Report, path: &Path<'_>, rule: &'a Value, field: &str) -> Vec<&'a str> {
     let all: Vec<&str> = items(rule, field).iter().filter_map(Value::as_str).collect();
     if all.is_empty() {

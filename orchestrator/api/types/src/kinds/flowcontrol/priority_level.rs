@@ -1,4 +1,5 @@
-//! PriorityLevelConfiguration: a share of a server's seats, and what becomes of requests that find none free.
+//! PriorityLevelConfiguration (API Priority and Fairness): a share of the API server's concurrency, and whether excess requests are queued
+//! or rejected.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ const MERGE: &[MergeMarker] = &[("PriorityLevelConfigurationStatus", "conditions
 const QUEUING: &str = "/spec/limited/limitResponse/queuing";
 /// Kubernetes' limit. A queue takes no memory while it is not used.
 const MOST_QUEUES: i64 = 10_000_000;
-/// A hand is dealt from one hash, and evenly only if it needs no more bits of it.
+/// Shuffle sharding deals a hand from one hash, which is uniform only up to this many bits.
 const HAND_BITS: f64 = 60.0;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -97,11 +98,11 @@ impl Rules for PriorityLevel {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Type", "Whether its requests need seats."),
-            string("NominalConcurrencyShares", "Its share of the seats."),
-            string("Queues", "How many queues it has."),
-            string("HandSize", "How many of them one flow may use."),
-            string("QueueLengthLimit", "How many requests may wait in one."),
+            string("Type", "Limited or Exempt."),
+            string("NominalConcurrencyShares", "Share of the server's concurrency limit."),
+            string("Queues", "Number of queues."),
+            string("HandSize", "Number of queues that one flow may use."),
+            string("QueueLengthLimit", "Maximum number of waiting requests per queue."),
             AGE,
         ]
     }

@@ -1,4 +1,4 @@
-//! NodeMetrics: what a node uses now.
+//! NodeMetrics (metrics.k8s.io): a node's current resource usage.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,7 +18,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// Those of a Node, if it has run long enough to have any.
+/// Builds a Node's metrics, if it has run long enough to have any.
 #[must_use]
 pub fn of(node: &Value, summary: &Summary) -> Option<Value> {
     let mut metrics = summary.node.load.head("NodeMetrics", node);

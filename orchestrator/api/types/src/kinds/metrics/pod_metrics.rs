@@ -1,4 +1,4 @@
-//! PodMetrics: what a pod uses now.
+//! PodMetrics (metrics.k8s.io): a pod's current resource usage.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition::measured(RESOURCE, "PodMetrics", PodMetrics)
 }
 
-/// Those of a Pod, if it has run long enough to have any.
+/// Builds a Pod's metrics, if it has run long enough to have any.
 #[must_use]
 pub fn of(pod: &Value, summary: &Summary) -> Option<Value> {
     let stats = summary.pods.iter().find(|stats| stats.pod_ref.uid == uid(pod))?;

@@ -1,6 +1,6 @@
-//! What a node measures, in the form of kubelet's `/stats/summary`. All other forms of metrics are made of it.
+//! Node statistics in the format of the kubelet's `/stats/summary`. All other metrics formats are derived from it.
 //!
-//! Counters count from the start of what they are about. Machines of neighbouring versions read each other's: fields are only added.
+//! Counters are cumulative since their subject started. Adjacent releases read each other's summaries, so fields may only be added.
 
 #![allow(missing_docs, reason = "the fields are kubelet's, and carry their units")]
 
@@ -13,12 +13,12 @@ use crate::object::at;
 use crate::table::{Column, NAME, name, string, text};
 use crate::time::print_time;
 
-/// How much is measured.
+/// The level of detail to collect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StatsDetail {
-    /// What control groups say.
+    /// Only cgroup statistics.
     Load,
-    /// Links and files too, for which every file of every pod is looked at.
+    /// Also network and file system usage, which requires walking every file of every pod.
     All,
 }
 
@@ -49,17 +49,17 @@ parts! {
         #[serde(flatten)]
         pub load: Load,
         pub network: Network,
-        /// Those that run.
+        /// The running containers.
         pub containers: Vec<ContainerStats>,
         #[serde(rename = "ephemeral-storage")]
         pub ephemeral_storage: Disk,
-        /// Those of claims and of drivers.
+        /// PVC-backed and driver-provided volumes.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub volume: Vec<VolumeStats>,
     }
 
     pub struct VolumeStats {
-        /// In the pod's spec.
+        /// The volume's name in the pod spec.
         pub name: String,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub pvc_ref: Option<ClaimReference>,
@@ -86,12 +86,12 @@ parts! {
         pub start_time: Timestamp,
         #[serde(flatten)]
         pub load: Load,
-        /// What it has written over its image.
+        /// Usage of the container's writable layer.
         pub rootfs: Disk,
         pub logs: Disk,
     }
 
-    /// What a control group says.
+    /// The statistics of one cgroup.
     pub struct Load {
         pub cpu: Cpu,
         pub memory: Memory,
@@ -101,9 +101,9 @@ parts! {
     pub struct Cpu {
         pub time: Timestamp,
         pub usage_core_nano_seconds: u64,
-        /// `None` while it is too young to have an average.
+        /// `None` until the cgroup has run long enough to have an average.
         pub usage_nano_cores: Option<u64>,
-        /// Over how long that is the average. Kubelet does not say.
+        /// The averaging window. The kubelet does not report this field.
         pub window_milliseconds: u64,
         pub psi: Option<Pressure>,
     }
@@ -111,7 +111,7 @@ parts! {
     pub struct Memory {
         pub time: Timestamp,
         pub usage_bytes: u64,
-        /// Without the cache of files that have not been used lately.
+        /// Usage minus the inactive file cache.
         pub working_set_bytes: u64,
         pub rss_bytes: u64,
         pub page_faults: u64,
@@ -124,13 +124,13 @@ parts! {
         pub psi: Option<Pressure>,
     }
 
-    /// How long some, and all, of the processes have waited for a resource.
+    /// Pressure stall information (PSI): time in which some or all processes waited for a resource.
     pub struct Pressure {
         pub some: Stall,
         pub full: Stall,
     }
 
-    /// Per cent of the last so many seconds, and microseconds in all.
+    /// Stall percentages over the last 10, 60 and 300 seconds, and the total in microseconds.
     pub struct Stall {
         pub avg10: f64,
         pub avg60: f64,
@@ -139,7 +139,7 @@ parts! {
     }
 
     pub struct Network {
-        /// Of the link.
+        /// The interface name.
         pub name: String,
         pub rx_bytes: u64,
         pub rx_errors: u64,
@@ -147,7 +147,7 @@ parts! {
         pub tx_errors: u64,
     }
 
-    /// What something uses of a file system, and what that has.
+    /// Usage of a file system, with its available space and capacity.
     pub struct Disk {
         pub used_bytes: u64,
         pub available_bytes: u64,
@@ -156,13 +156,13 @@ parts! {
 }
 
 impl Load {
-    /// As metrics say it.
+    /// The usage in metrics API format.
     pub(super) fn usage(&self) -> Option<Value> {
         let (nanos, kibibytes) = (self.cpu.usage_nano_cores?, self.memory.working_set_bytes / 1024);
         Some(json!({"cpu": format!("{nanos}n"), "memory": format!("{kibibytes}Ki")}))
     }
 
-    /// What metrics of an object begin with.
+    /// The common fields of a NodeMetrics or PodMetrics object.
     pub(super) fn head(&self, kind: &str, object: &Value) -> Value {
         let time = print_time(self.cpu.time);
         let mut metadata = json!({"creationTimestamp": time});
@@ -182,13 +182,13 @@ impl Load {
 pub(super) fn columns() -> Vec<Column> {
     vec![
         NAME,
-        string("CPU", "The processors that it uses."),
-        string("Memory", "Its working set."),
-        string("Window", "Over how long it was measured."),
+        string("CPU", "CPU usage."),
+        string("Memory", "Memory working set."),
+        string("Window", "Measurement window."),
     ]
 }
 
-/// The row of metrics whose parts each have a `usage`.
+/// The table row of a metrics object, summing the `usage` of its parts.
 pub(super) fn cells(metrics: &Value, parts: &[Value]) -> Vec<Value> {
     let sum = |resource: &str, unit: fn(Quantity) -> i64| -> i64 {
         parts

@@ -1,4 +1,4 @@
-//! Ingress: which Service answers HTTP requests from outside, by their host and path.
+//! Ingress validation and table columns.
 
 use std::net::IpAddr;
 
@@ -14,12 +14,12 @@ use crate::{GroupResource, names};
 /// `ingresses.networking.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingresses");
 
-/// How the class was named before there was a field for it.
+/// The legacy annotation form of ingressClassName.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// The user and the group of the process that serves Ingresses and Gateways on each node.
+/// The UID and GID of the process that serves Ingresses and Gateways on each node.
 pub const GATEWAY_USER_ID: u32 = 65_480;
 
-/// So many hosts are shown in a table.
+/// Maximum hosts shown in a table cell.
 const HOSTS_SHOWN: usize = 3;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -30,7 +30,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// The class that an Ingress names, in either way.
+/// The class of an Ingress, from the field or the legacy annotation.
 #[must_use]
 pub fn class_of(ingress: &Value) -> Option<&str> {
     let named = str_at(ingress, &["spec", "ingressClassName"]);
@@ -86,10 +86,10 @@ impl Rules for Ingress {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Class", "The IngressClass whose controller serves it."),
-            string("Hosts", "The hosts that its rules are for."),
-            string("Address", "Where it is served."),
-            string("Ports", "The ports on which it is served."),
+            string("Class", "IngressClass of the Ingress."),
+            string("Hosts", "Hosts in the rules."),
+            string("Address", "Addresses at which the Ingress is served."),
+            string("Ports", "Ports on which the Ingress is served."),
             AGE,
         ]
     }
@@ -198,7 +198,7 @@ fn service_port(report: &mut Report, path: &Path<'_>, service: &Value) {
     }
 }
 
-/// An object of any kind, by `apiGroup`, `kind` and `name`.
+/// Validates a typed object reference (`apiGroup`, `kind` and `name`).
 pub(super) fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
     if let Some(group) = reference["apiGroup"].as_str() {
         report.reasons(&path.child("apiGroup"), group, names::dns_subdomain(group));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ingress_that_cannot_be_served_is_refused_by_its_field() {
+    fn ingress_validation_names_the_invalid_field() {
         let refused = |object: Value| -> Vec<String> {
             let causes = validation::create(&definition(), &object);
             causes.into_iter().map(|cause| cause.field).collect()

@@ -1,4 +1,4 @@
-//! IngressClass: which controller serves the Ingresses that name it.
+//! IngressClass validation and default class selection.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::{GroupResource, names};
 /// `ingressclasses.networking.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingressclasses");
 
-/// `"true"` on the class of Ingresses that name none.
+/// Set to `"true"` on the default class.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 const CONTROLLER_BYTES_MAX: usize = 250;
@@ -26,7 +26,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// Of the classes that say that they are the default, the newest.
+/// Returns the newest of the classes that are marked as default.
 pub fn default_among<'a>(classes: impl IntoIterator<Item = &'a Value>) -> Option<&'a Value> {
     let says_so = |class: &&Value| object::annotation(class, DEFAULT_ANNOTATION) == Some("true");
     let age = |class: &&'a Value| {
@@ -67,8 +67,8 @@ impl Rules for IngressClass {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let controller = string("Controller", "Who serves Ingresses of this class.");
-        vec![NAME, controller, string("Parameters", "What configures the controller."), AGE]
+        let controller = string("Controller", "Controller that serves Ingresses of this class.");
+        vec![NAME, controller, string("Parameters", "Reference to the controller's configuration."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

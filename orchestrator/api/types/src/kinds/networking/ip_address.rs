@@ -1,6 +1,6 @@
-//! IPAddress: who has an address that only one may have. Its name is the address.
+//! IPAddress: records the exclusive owner of an IP address. The object's name is the address.
 //!
-//! Every cluster address of a Service has one, which comes and goes with it. One that a user makes keeps the address from Services.
+//! Every Service cluster IP has one for as long as it is assigned. A user-created IPAddress reserves the address from Services.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -14,9 +14,9 @@ use crate::{GroupResource, names};
 /// `ipaddresses.networking.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ipaddresses");
 
-/// Who keeps an IPAddress true.
+/// The label that identifies an IPAddress's manager.
 pub const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
-/// The value of [`MANAGED_BY`] for those that come and go with their Services.
+/// The value of [`MANAGED_BY`] for addresses allocated to Services.
 pub const ALLOCATOR: &str = "ipallocator.k8s.io";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -26,7 +26,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// The object that says that a Service has an address.
+/// Builds the IPAddress for a Service's cluster IP.
 #[must_use]
 pub fn of_service(address: &str, namespace: &str, service: &str) -> Value {
     let family = if address.contains(':') { "IPv6" } else { "IPv4" };
@@ -74,7 +74,7 @@ impl Rules for IpAddress {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("ParentRef", "What has the address.")]
+        vec![NAME, string("ParentRef", "Object that owns the address.")]
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {

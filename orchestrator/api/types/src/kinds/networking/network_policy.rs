@@ -1,6 +1,6 @@
-//! NetworkPolicy: who may open connections to some pods of a namespace, and to whom those may.
+//! NetworkPolicy defaulting and validation.
 //!
-//! Deliberately elsewhere: what it means (`podium_network_policy`).
+//! Policy evaluation is in `podium_network_policy`.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -20,7 +20,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "net
 /// The list of rules of each direction, and the list of peers in such a rule.
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
-/// The first and the last address of a block such as `10.0.0.0/8` or `fd00::/64`. Bits behind the prefix do not count.
+/// The first and last address of a CIDR such as `10.0.0.0/8` or `fd00::/64`. Host bits are ignored.
 #[must_use]
 pub fn block(cidr: &str) -> Option<RangeInclusive<IpAddr>> {
     let (address, prefix) = cidr.split_once('/')?;
@@ -91,7 +91,7 @@ impl Rules for NetworkPolicy {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Pod-Selector", "The pods that it is for; all if there is none."), AGE]
+        vec![NAME, string("Pod-Selector", "Pods to which the policy applies; empty selects all."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_for_ingress_and_for_egress_if_it_has_such_rules() {
+    fn policy_types_default_to_ingress_plus_egress_if_it_has_rules() {
         let mut object = json!({"spec": {"egress": [{"ports": [{"port": 53}]}]}});
         NetworkPolicy.set_defaults(&mut object);
         let egress = json!([{"ports": [{"port": 53, "protocol": "TCP"}]}]);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_peers_that_mean_nothing_are_refused() {
+    fn invalid_policy_ports_and_peers_are_rejected() {
         let except =
             |part| json!({"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": [part]}}]});
         for (rule, detail) in [

@@ -1,7 +1,7 @@
-//! ServiceCIDR: a range that Services get their addresses from. The one called `kubernetes` is the machine config's; others can be
-//! added. One that is deleted gives no more addresses, and goes when nobody needs it: so its finalizer is there from the start.
+//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A deleted
+//! range stops allocating and is removed once unused, so its finalizer is set at creation.
 //!
-//! The first one of IPv6 gives the cluster that family: it says by [`POD_CIDR`] which addresses pods get.
+//! The first IPv6 ServiceCIDR enables IPv6 in the cluster, and sets the pods' IPv6 range with [`POD_CIDR`].
 
 use std::net::IpAddr;
 
@@ -21,9 +21,10 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ser
 
 /// The name of the machine config's range.
 pub const DEFAULT: &str = "kubernetes";
-/// What is taken away when no address of the range is in use.
+/// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The annotation with the IPv6 range of pods, in which each has the [`Cidr::twin`] of its IPv4 address. One ServiceCIDR has it, for good.
+/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::twin`] of its IPv4 address. One ServiceCIDR carries
+/// it permanently.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
 const MERGE: &[MergeMarker] = &[("ServiceCIDRStatus", "conditions", by("type"))];
@@ -37,19 +38,19 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// The ranges of an object of this kind.
+/// The ranges of a ServiceCIDR.
 pub fn ranges(object: &Value) -> impl Iterator<Item = Cidr> {
     let texts = list_at(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
     texts.filter_map(|text| text.parse().ok())
 }
 
-/// The IPv6 range of pods, if this object says it.
+/// The pods' IPv6 range, if this object sets it.
 #[must_use]
 pub fn pod_range(object: &Value) -> Option<Cidr> {
     pod_range_of(object::annotation(object, POD_CIDR)?)
 }
 
-/// The range that a value of [`POD_CIDR`] means.
+/// Parses a value of [`POD_CIDR`].
 #[must_use]
 pub fn pod_range_of(text: &str) -> Option<Cidr> {
     let range = text.parse::<Cidr>().ok()?;
@@ -117,10 +118,10 @@ fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
     let Some(text) = text else { return };
     if pod_range_of(text).is_none() {
         let why =
-            "must be a range of IPv6 with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
+            "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
         report.invalid(&path, text, why);
     } else if !ranges(object).any(Cidr::is_ipv6) {
-        report.forbidden(&path, "needs a range of IPv6 in spec.cidrs");
+        report.forbidden(&path, "requires an IPv6 CIDR in spec.cidrs");
     } else {
         range(report, &path, text);
     }
@@ -129,7 +130,7 @@ fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
 fn range(report: &mut Report, path: &Path<'_>, text: &str) {
     match text.parse::<Cidr>() {
         Ok(cidr) if is_special(cidr) => {
-            report.invalid(path, text, "must be of global or unique local addresses");
+            report.invalid(path, text, "must contain only global or unique local addresses");
         }
         Ok(cidr) if cidr.to_string() == text => {}
         Ok(cidr) => {
@@ -142,7 +143,7 @@ fn range(report: &mut Report, path: &Path<'_>, text: &str) {
     }
 }
 
-/// Whether a range of IPv6 reaches beyond 2000::/3 and fc00::/7, to where loopback, links and multicast are (RFC 4291).
+/// Whether an IPv6 range extends beyond 2000::/3 and fc00::/7, into space such as loopback, link-local and multicast (RFC 4291).
 fn is_special(range: Cidr) -> bool {
     let block = |first: u16, prefix| Cidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix);
     range.is_ipv6() && !block(0x2000, 3).holds(range) && !block(0xfc00, 7).holds(range)

@@ -1,4 +1,4 @@
-//! RuntimeClass: a name for how pods are run, where, and what that costs beside their containers.
+//! RuntimeClass: a named runtime handler with its scheduling constraints and pod overhead.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -39,7 +39,7 @@ impl Rules for RuntimeClass {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Handler", "What runs its pods."), AGE]
+        vec![NAME, string("Handler", "Runtime handler that runs the pods."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

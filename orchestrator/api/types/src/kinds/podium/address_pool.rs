@@ -1,6 +1,6 @@
-//! AddressPool, our own kind: `podium.dev/v1`, cluster-scoped. Addresses for Services of the type LoadBalancer, and for the API.
+//! AddressPool (`podium.dev/v1`, cluster-scoped): IP addresses for LoadBalancer Services and for the API server.
 //!
-//! Deliberately elsewhere: that it overlaps nothing else (`podium_api::admission`), and giving from it (`podium_controllers::load_balancer`).
+//! Overlap checks are in `podium_api::admission`, and allocation is in `podium_controllers::load_balancer`.
 
 mod range;
 
@@ -24,92 +24,87 @@ pub use range::{AddressRange, SpanError};
 /// `addresspools.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "addresspools");
 
-/// The `loadBalancerClass` that means pools and nothing else.
+/// The `loadBalancerClass` that is served only by AddressPools.
 pub const CLASS: &str = "podium.dev/pool";
-/// The annotation by which a Service names its pool.
+/// The annotation with which a Service requests a pool.
 pub const WANTED_POOL: &str = "podium.dev/address-pool";
-/// The annotation by which a Service names its addresses: one of each family, with a comma between them.
+/// The annotation with which a Service requests addresses: comma-separated, one per IP family.
 pub const WANTED_ADDRESSES: &str = "podium.dev/addresses";
-/// The condition that a Service has, `False`, while it waits for an address of a pool.
+/// The Service condition that is `False` while the Service waits for a pool address.
 pub const GIVEN: &str = "podium.dev/AddressGiven";
 
-/// Each is compared with each.
+/// Maximum ranges per pool. The overlap check is quadratic.
 const SPANS_MAX: usize = 64;
-/// With these a route still fits one message many times over.
+/// With this many communities, a route still fits easily in one BGP message.
 const COMMUNITIES_MAX: usize = 32;
-/// No host has an address in these: this network, loopback, link-local, multicast and beyond, and IPv4 written as IPv6.
+/// Ranges that contain no host addresses: "this network", loopback, link-local, multicast and reserved, and IPv4-mapped IPv6.
 const SPECIAL: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/80", "fe80::/10", "ff00::/8"];
 
-/// See the module.
+/// A pool of load balancer IP addresses.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct AddressPool {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// Which addresses, and for whom.
     pub spec: AddressPoolSpec,
-    /// How many are used.
     pub status: AddressPoolStatus,
 }
 
-/// Which addresses, and for whom. A selector that is not there selects all.
+/// A pool's addresses and the Services that may use them. An absent selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AddressPoolSpec {
-    /// As they are written: [`AddressPoolSpec::spans`].
+    /// Unparsed ranges; see [`AddressPoolSpec::spans`].
     pub addresses: Vec<String>,
-    /// Only for Services that name the pool or one of its addresses.
+    /// Restricts the pool to Services that request it or one of its addresses.
     pub on_request: bool,
-    /// Of the namespaces of Services.
+    /// Selects the namespaces of eligible Services.
     pub namespace_selector: LabelSelector,
-    /// Of Services.
+    /// Selects eligible Services.
     pub service_selector: LabelSelector,
-    /// Of those that announce.
+    /// Selects the announcing nodes.
     pub node_selector: LabelSelector,
-    /// How the network learns of them.
     pub announce: AnnounceMode,
-    /// Of routes, as they are written: [`community`].
+    /// Unparsed BGP communities; see [`community`].
     pub communities: Vec<String>,
-    /// The one that is the API's.
+    /// The address reserved for the API server.
     pub api_address: Option<IpAddr>,
 }
 
-/// How many are used.
+/// Pool usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddressPoolStatus {
-    /// How many addresses it has, as far as this number goes.
+    /// Number of addresses, capped at the type's maximum.
     pub size: i64,
-    /// How many are given.
+    /// Number of assigned addresses.
     pub used: i64,
 }
 
-/// How the network learns where an address is.
+/// The protocol that announces an address to the network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AnnounceMode {
     /// One node answers ARP or NDP.
     #[default]
     Link,
-    /// Nodes tell routers.
+    /// Nodes advertise routes to BGP peers.
     #[serde(rename = "BGP")]
     Bgp,
 }
 
 impl AddressPoolSpec {
-    /// Its addresses, in the order in which they are given.
+    /// The pool's ranges, in allocation order.
     pub fn spans(&self) -> impl Iterator<Item = AddressRange> {
         self.addresses.iter().filter_map(|text| text.parse().ok())
     }
 
-    /// Whether an address is one of its own.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.spans().any(|span| span.contains(address))
     }
 }
 
-/// The number of a community (RFC 1997) that is written as `64512:100`, or by its name.
+/// Parses a BGP community (RFC 1997), written as `64512:100` or as a well-known name.
 #[must_use]
 pub fn community(text: &str) -> Option<u32> {
     match text {
@@ -159,10 +154,10 @@ impl Rules for PoolRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Addresses", "What it gives."),
-            string("Announce", "How the network learns of them."),
-            integer("Used", "How many are given."),
-            integer("Size", "How many it has."),
+            string("Addresses", "Address ranges of the pool."),
+            string("Announce", "Announcement protocol."),
+            integer("Used", "Number of assigned addresses."),
+            integer("Size", "Total number of addresses."),
             AGE,
         ]
     }
@@ -180,10 +175,10 @@ impl Rules for PoolRules {
     }
 }
 
-/// Gives those that are right.
+/// Validates the ranges and returns the valid ones.
 fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<AddressRange> {
     if written.is_empty() {
-        report.required(path, "which addresses shall be given?");
+        report.required(path, "at least one address or range is required");
     } else if written.len() > SPANS_MAX {
         report.too_many(path, written.len(), SPANS_MAX);
     }
@@ -194,7 +189,7 @@ fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<A
         match text.parse::<AddressRange>() {
             Err(error) => report.invalid(&path, text, &error.to_string()),
             Ok(span) if special.any(|it| it.overlaps(span)) => {
-                report.invalid(&path, text, "has addresses that no host may have");
+                report.invalid(&path, text, "must not contain special-purpose addresses such as loopback, link-local or multicast");
             }
             Ok(span) if spans.iter().any(|it| it.overlaps(span)) => report.duplicate(&path, text),
             Ok(span) => spans.push(span),
@@ -203,14 +198,14 @@ fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<A
     spans
 }
 
-/// How addresses are announced, in a pool and in what is given from it.
+/// Validates the announcement settings of an AddressPool or an Announcement.
 pub(super) fn check_way(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.one_of(&path.child("announce"), &spec["announce"], &["BGP", "Link"]);
     let (path, communities) = (path.child("communities"), items(spec, "communities"));
     if communities.len() > COMMUNITIES_MAX {
         report.too_many(&path, communities.len(), COMMUNITIES_MAX);
     } else if !communities.is_empty() && text(spec, "announce") != "BGP" {
-        report.forbidden(&path, "only routes have them: set `announce` to BGP");
+        report.forbidden(&path, "may only be set when `announce` is BGP");
     }
     for (index, written) in communities.iter().enumerate() {
         if written.as_str().and_then(community).is_none() {
@@ -227,7 +222,7 @@ mod tests {
     use crate::kinds::podium::identity_provider::tests::refused;
 
     #[test]
-    fn a_pool_is_refused_by_the_field_that_is_wrong() {
+    fn address_pool_validation_names_the_invalid_field() {
         let spec = json!({"addresses": ["192.0.2.8-192.0.2.15", "fd00::100/120"]});
         let refused = |place, value| refused("AddressPool", spec.clone(), place, value);
         assert_eq!(refused("apiAddress", json!("192.0.2.8")), [""; 0]);
@@ -246,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_community_is_two_halves_or_a_name() {
+    fn bgp_community_parses_from_numbers_or_name() {
         let read = ["64512:100", "no-export", "65536:1", "7"].map(super::community);
         assert_eq!(read, [Some(0xfc00_0064), Some(0xffff_ff01), None, None]);
     }

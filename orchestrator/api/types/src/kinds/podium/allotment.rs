@@ -1,15 +1,15 @@
-//! Allotment, our own kind: `podium.dev/v1`, cluster-scoped. The bytes behind a volume or a snapshot of the built-in drivers.
+//! Allotment (`podium.dev/v1`, cluster-scoped): the storage allocated for a volume or snapshot of the built-in drivers.
 //!
-//! It is what a leader and one node say to each other: the spec is an order, the status its answer. Its name is the handle that a
-//! PersistentVolume or a VolumeSnapshotContent has.
+//! The leader writes the desired state in the spec, and one node reports the status. The name is the handle in the PersistentVolume or
+//! VolumeSnapshotContent.
 //!
 //! ```text
 //!   (none) ◄──► Refused ──► Ready ◄──► Lost           any of them, once `erase` is set ──► Erased
 //! ```
 //!
-//! Invariants: a node erases nothing but by `erase`, and never makes anew what has been Ready.
+//! Invariants: a node erases data only when `erase` is set, and never recreates an allocation that has been Ready.
 //!
-//! Deliberately elsewhere: who orders what (`podium_controllers::volume_drivers`), and the files (`podium_disks`).
+//! Provisioning decisions are in `podium_controllers::volume_drivers`, and file handling is in `podium_disks`.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -28,52 +28,49 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "allotments
 
 /// The driver of volumes that are files on a machine's disks.
 pub const LOCAL_DRIVER: &str = "local.podium.dev";
-/// The driver of volumes that are folders of an NFS server.
+/// The driver of volumes that are directories on an NFS server.
 pub const NFS_DRIVER: &str = "nfs.podium.dev";
 
-/// What it is made as.
+/// The immutable spec fields.
 const FIXED: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
 
-/// See the module.
+/// A storage allocation for a volume or a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Allotment {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// The order.
     pub spec: AllotmentSpec,
-    /// The answer.
     pub status: AllotmentStatus,
 }
 
-/// What a node is to keep.
+/// The storage that a node should allocate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AllotmentSpec {
-    /// Who has the bytes; for a folder of a server, who makes and removes it.
+    /// The node that stores the data. For an NFS directory, the node that creates and removes it.
     pub node_name: String,
-    /// How large it is to be, at least. A copy is never smaller than its source.
+    /// Minimum size. A clone is never smaller than its source.
     pub bytes: u64,
-    /// It is a device without a file system.
+    /// Whether the volume is a raw block device without a file system.
     pub block: bool,
-    /// It is a copy that is only read.
+    /// Whether this is a read-only snapshot.
     pub snapshot: bool,
-    /// The disk of `machine.disks` that it must lie on; empty leaves that to the node.
+    /// The required disk from `machine.disks`. If empty, the node chooses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// The Allotment of the same node that it begins as a copy of; empty if it begins empty.
+    /// The Allotment on the same node to clone, or empty for a blank volume.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
-    /// It is a folder of this export.
+    /// The NFS export in which the volume is a directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nfs: Option<AllotmentServer>,
-    /// `namespace/name` of the claim for which it was made, or of which it is a snapshot.
+    /// `namespace/name` of the PVC for which this was created, or of which it is a snapshot.
     pub claim: String,
-    /// The uid of that claim, or of a VolumeSnapshotContent, until a volume or the content names it. Should that object go before,
-    /// nobody has written to it, and it goes too.
+    /// The UID of that PVC or of a VolumeSnapshotContent, until a volume or the content references the Allotment. If that object is deleted
+    /// first, nothing has been written, and the Allotment is deleted too.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub made_for: String,
-    /// The order to erase it.
+    /// Requests erasure of the data.
     pub erase: bool,
 }
 
@@ -81,56 +78,56 @@ pub struct AllotmentSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllotmentServer {
-    /// Its name or address.
+    /// Host name or address.
     pub server: String,
     /// The export's path.
     pub share: String,
-    /// Mount options, with commas between them.
+    /// Comma-separated mount options.
     pub options: String,
 }
 
-/// What the node says.
+/// The allocation status reported by the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllotmentStatus {
-    /// None until it has looked.
+    /// `None` until the node's first reconcile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub phase: Option<AllotmentPhase>,
-    /// How large it is.
+    /// Actual size.
     pub bytes: u64,
-    /// What keeps it from being as it should; empty if nothing does.
+    /// Why the desired state is not reached, or empty.
     pub message: String,
 }
 
-/// How it stands.
+/// The lifecycle phase of an Allotment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllotmentPhase {
-    /// It could not be made; the node tries again.
+    /// Creation failed, and the node will retry.
     Refused,
-    /// It is there, and survives a power cut.
+    /// The storage exists and survives a power loss.
     Ready,
-    /// It was there, and is not.
+    /// The storage existed but is now missing.
     Lost,
-    /// It is gone, as ordered.
+    /// The storage was erased on request.
     Erased,
 }
 
 impl AllotmentStatus {
-    /// Whether somebody may have written to it.
+    /// Whether the storage was ever created, and so may have held data.
     #[must_use]
     pub fn was_made(&self) -> bool {
         matches!(self.phase, Some(AllotmentPhase::Ready | AllotmentPhase::Lost))
     }
 }
 
-/// What is left of one disk of a machine for new volumes.
+/// A disk's free capacity for new volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskCapacity {
-    /// Its name in `machine.disks`; empty for STATE.
+    /// The name in `machine.disks`, or empty for the STATE partition.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// Rounded down, so that it changes seldom.
+    /// Rounded down, so that the value rarely changes.
     pub bytes: u64,
 }
 
@@ -158,7 +155,7 @@ impl Rules for AllotmentRules {
             report.forbidden(&path.child(field), "may not change");
         }
         if bool_at(old, &["erase"]) && !bool_at(spec, &["erase"]) {
-            report.forbidden(&path.child("erase"), "may not be taken back");
+            report.forbidden(&path.child("erase"), "may not be unset");
         }
     }
 
@@ -173,12 +170,12 @@ impl Rules for AllotmentRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Status", "How it stands."),
-            string("Node", "Who keeps it."),
-            string("Size", "How large it is."),
-            string("Claim", "For which it was made."),
+            string("Status", "Phase of the allocation."),
+            string("Node", "Node that manages the storage."),
+            string("Size", "Actual size."),
+            string("Claim", "PVC for which the storage was created."),
             AGE,
-            string("Message", "What keeps it from being as it should.").wide(),
+            string("Message", "Reason why the desired state is not reached.").wide(),
         ]
     }
 

@@ -1,9 +1,9 @@
-//! Announcement, our own kind: `podium.dev/v1`, cluster-scoped. An address of a pool that is given: whose it is, and which nodes
-//! draw its packets. The leader writes it, and every node reads it.
+//! Announcement (`podium.dev/v1`, cluster-scoped): an assigned load balancer address, its owner, and the nodes that announce it. The leader
+//! writes it, and every node reads it.
 //!
-//! Its name is the address, written in the one usual way: so no address is given twice.
+//! The name is the address in canonical form, so an address cannot be assigned twice.
 //!
-//! Here is also what a node tells the leader of what it can announce: [`AnnounceCapabilities`].
+//! Also defines [`AnnounceCapabilities`], with which a node reports its announcement capabilities to the leader.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,57 +27,53 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "announceme
 /// The annotation of a Node that holds its [`AnnounceCapabilities`], in JSON.
 pub const OFFER: &str = "podium.dev/announces";
 
-/// See the module.
+/// An assigned load balancer address.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Announcement {
     /// Standard metadata; the name is the address.
     pub metadata: ObjectMeta,
-    /// Whose it is, and who announces it.
     pub spec: AnnouncementSpec,
 }
 
-/// Whose an address is, and who announces it.
+/// The owner of an address and the nodes that announce it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnnouncementSpec {
-    /// The name of its pool.
+    /// The name of the AddressPool.
     pub pool: String,
-    /// Who has it; `None` if the API does.
+    /// The owning Service, or `None` for the API server's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<AnnouncedService>,
-    /// As the pool says.
+    /// Copied from the pool.
     pub announce: AnnounceMode,
-    /// As the pool says.
+    /// Copied from the pool.
     pub communities: Vec<String>,
-    /// Who announces it, by name; on a link, one at most.
+    /// Names of the announcing nodes; at most one in Link mode.
     pub nodes: Vec<String>,
 }
 
-/// A Service that has an address.
+/// A reference to the Service that owns an address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnnouncedService {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
-    /// Its uid.
     pub uid: String,
 }
 
-/// What a node can announce. One that says nothing is given nothing: it shuts down, or is of a version without pools.
+/// A node's announcement capabilities. A node that reports none gets no addresses: it is shutting down, or runs a release without pools.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnnounceCapabilities {
-    /// The networks of its links, as `192.0.2.0/24`.
+    /// The subnets of the node's interfaces, such as `192.0.2.0/24`.
     pub networks: Vec<String>,
-    /// Its sessions by the names of the BGPPeers: `None` if established, or else why not.
+    /// BGP session states by BGPPeer name: `None` if established, otherwise the error.
     pub sessions: BTreeMap<String, Option<String>>,
 }
 
 impl AnnounceCapabilities {
-    /// That of the Node with this metadata.
+    /// Reads the capabilities from a Node's annotation.
     #[must_use]
     pub fn of(node: &ObjectMeta) -> Option<Self> {
         serde_json::from_str(node.annotations.as_ref()?.get(OFFER)?).ok()
@@ -85,13 +81,12 @@ impl AnnounceCapabilities {
 }
 
 impl Announcement {
-    /// Where that of an address is.
+    /// The key of the Announcement for an address.
     #[must_use]
     pub fn key(address: IpAddr) -> ObjectKey {
         ObjectKey::new(RESOURCE, "", address.to_string())
     }
 
-    /// Its address.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.metadata.name.as_ref()?.parse().ok()
@@ -136,9 +131,9 @@ impl Rules for AnnouncementRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Pool", "Where the address is from."),
-            string("For", "The Service that has it, or the API."),
-            string("Nodes", "Who announces it."),
+            string("Pool", "AddressPool of the address."),
+            string("For", "Service that owns the address, or the API."),
+            string("Nodes", "Nodes that announce the address."),
             AGE,
         ]
     }

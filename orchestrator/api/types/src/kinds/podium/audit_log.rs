@@ -1,8 +1,8 @@
-//! AuditLog, our own kind: `podium.dev/v1`, cluster-scoped. Which requests to the API are written down, and where.
+//! AuditLog (`podium.dev/v1`, cluster-scoped): the API audit policy and backends.
 //!
-//! There is one, named `cluster`. Its policy is a Policy of `audit.k8s.io/v1`, as it stands in a file for Kubernetes.
+//! It is a singleton named `cluster`. The policy has the format of a Kubernetes `audit.k8s.io/v1` Policy file.
 //!
-//! Deliberately elsewhere: what the rules mean, and the events (`podium_api::audit`).
+//! Rule evaluation and audit events are in `podium_api::audit`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,13 +20,13 @@ use crate::{GroupResource, names};
 /// `auditlogs.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "auditlogs");
 
-/// What the one object is called.
+/// The singleton's name.
 pub const CLUSTER: &str = "cluster";
 
 const LEVELS: [&str; 4] = ["None", "Metadata", "Request", "RequestResponse"];
 const STAGES: [&str; 4] = ["RequestReceived", "ResponseStarted", "ResponseComplete", "Panic"];
-/// Of files: the field, what it is if nobody says, and the most. 50 MiB hold some 70,000 events, and fit the smallest disk. All files are
-/// open while they are read.
+/// File backend settings: field, default and maximum. The default of 50 MiB holds about 70,000 events and fits the smallest disk. A read
+/// keeps all files open.
 const FILES: [(&str, i64, i64); 2] = [("maxSize", 10, 1024), ("maxBackups", 4, 30)];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -49,7 +49,7 @@ impl Rules for AuditLog {
     }
 
     fn name_reasons(&self, name: &str) -> Vec<String> {
-        let reason = format!("there is one AuditLog, and its name is {CLUSTER:?}");
+        let reason = format!("the AuditLog is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
@@ -73,8 +73,8 @@ impl Rules for AuditLog {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let rules = integer("Rules", "How many its policy has.");
-        vec![NAME, rules, string("Sinks", "Where events go."), AGE]
+        let rules = integer("Rules", "Number of policy rules.");
+        vec![NAME, rules, string("Sinks", "Enabled audit backends."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -95,7 +95,7 @@ fn check_policy(report: &mut Report, path: &Path<'_>, policy: &Value) {
     check_stages(report, path, policy);
     let (of_rules, rules) = (path.child("rules"), items(policy, "rules"));
     if rules.is_empty() {
-        report.required(&of_rules, "without one nothing would be written down");
+        report.required(&of_rules, "at least one rule is required; otherwise nothing is logged");
     }
     for (index, rule) in rules.iter().enumerate() {
         let path = of_rules.index(index);
@@ -120,7 +120,7 @@ fn check_paths(report: &mut Report, path: &Path<'_>, rule: &Value) {
     let urls = items(rule, "nonResourceURLs");
     let has = |field| !items(rule, field).is_empty();
     if !urls.is_empty() && (has("resources") || has("namespaces")) {
-        report.forbidden(path, "a rule is either for resources or for other paths");
+        report.forbidden(path, "rules cannot apply to both resources and non-resource URLs");
     }
     for (index, url) in urls.iter().enumerate() {
         let url = url.as_str().unwrap_or_default();
@@ -140,7 +140,7 @@ fn check_resources(report: &mut Report, path: &Path<'_>, groups: &[Value]) {
         }
         if items(resources, "resources").is_empty() && !items(resources, "resourceNames").is_empty()
         {
-            report.required(&path.child("resources"), "resourceNames are of some resource");
+            report.required(&path.child("resources"), "must be set when resourceNames is set");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! BackupPlan, our own kind: `podium.dev/v1`, cluster-scoped. When the cluster is backed up and where to, and what has come of it.
+//! BackupPlan (`podium.dev/v1`, cluster-scoped): the schedule, destination and results of cluster backups.
 //!
-//! There is one, named `cluster`. The key of the backups is no part of it, nor of any other object.
+//! It is a singleton named `cluster`. The backup key is not stored in it or in any other object.
 //!
-//! Deliberately elsewhere: what is due (`podium_backup::schedule`), and the backups themselves (`podium_backup`).
+//! Scheduling is in `podium_backup::schedule`, and the backups themselves are in `podium_backup`.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -21,11 +21,11 @@ use crate::{GroupResource, names};
 /// `backupplans.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplans");
 
-/// What the one object is called.
+/// The singleton's name.
 pub const CLUSTER: &str = "cluster";
-/// The conditions: of the last backup to the bucket, its rehearsal, and the copies of the workers.
+/// Condition types for the last backup to the bucket, its restore test, and the workers' copies.
 pub const CONDITIONS: [&str; 3] = ["BackedUp", "Rehearsed", "WorkersKeep"];
-/// Where the store says that a backup is being restored into it, or was. It is no object.
+/// The store key that marks a running or finished restore. It is not an API object.
 pub const RESTORE_KEY: &str = "/podium/restore";
 
 /// The fields that are schedules, and their defaults.
@@ -35,90 +35,86 @@ const SCHEDULES: [(&str, &str); 3] = [
     ("workerSchedule", "@every 6h"),
 ];
 
-/// See the module.
+/// The cluster's backup configuration and status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupPlan {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// What is wanted.
     pub spec: BackupPlanSpec,
-    /// What has come of it.
     pub status: BackupPlanStatus,
 }
 
-/// When, and where to.
+/// The backup schedules and destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupPlanSpec {
-    /// When a backup goes to the bucket.
+    /// Schedule for backups to the bucket.
     pub schedule: String,
-    /// When the latest is read and checked.
+    /// Schedule for reading and verifying the latest backup.
     pub rehearsal_schedule: String,
-    /// When the workers get the state.
+    /// Schedule for copying the cluster state to the workers.
     pub worker_schedule: String,
-    /// Of all three; UTC if there is none.
+    /// Time zone of all three schedules. Defaults to UTC.
     pub time_zone: Option<String>,
-    /// How many backups stay in the bucket.
+    /// Number of backups to retain in the bucket.
     pub keep: usize,
-    /// Nothing is begun.
+    /// Prevents new tasks from starting.
     pub suspend: bool,
-    /// Without it, only workers keep anything.
+    /// The destination bucket. If unset, only workers keep copies.
     pub s3: Option<BackupBucket>,
 }
 
-/// A bucket of a server that speaks S3.
+/// A bucket on an S3-compatible server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupBucket {
     /// `https://s3.eu-central-1.amazonaws.com`
     pub endpoint: String,
-    /// Its name.
     pub bucket: String,
-    /// The folder in it.
+    /// The key prefix in the bucket.
     pub prefix: String,
-    /// For signatures.
+    /// The region used in request signatures.
     pub region: String,
-    /// The bucket is a part of the host's name, and not of the path.
+    /// Whether to use virtual-hosted-style instead of path-style addressing.
     pub virtual_hosted: bool,
-    /// In `kube-system`, with the credentials.
+    /// The Secret in `kube-system` that holds the credentials.
     pub secret_name: String,
     /// PEM, in base64.
     pub ca_bundle: String,
 }
 
-/// What the leader says.
+/// The backup status reported by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupPlanStatus {
-    /// A leader has begun to change the bucket, and has not said that it is done.
+    /// A leader has started modifying the bucket and has not reported completion.
     pub writing: bool,
-    /// The name of the latest backup there.
+    /// The name of the latest backup in the bucket.
     pub latest: String,
-    /// Of backups.
+    /// The last backup to the bucket.
     pub backup: BackupRun,
-    /// Of rehearsals.
+    /// The last restore test.
     pub rehearsal: BackupRun,
-    /// Of the workers' copies.
+    /// The last copy to the workers.
     pub workers: BackupRun,
     /// [`CONDITIONS`].
     pub conditions: Vec<Value>,
 }
 
-/// When something was done last.
+/// The last run of a backup task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupRun {
     /// When the last attempt ended.
     pub tried: Option<Timestamp>,
-    /// When the last one ended that has got to its end.
+    /// When the last successful attempt ended.
     pub succeeded: Option<Timestamp>,
-    /// The plan's, when the last attempt began.
+    /// The plan's generation when the last attempt started.
     pub generation: i64,
 }
 
 impl BackupRun {
-    /// Whether the last attempt has not got to its end.
+    /// Whether the last attempt failed to complete.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.tried != self.succeeded
@@ -149,7 +145,7 @@ impl Rules for BackupPlanRules {
     }
 
     fn name_reasons(&self, name: &str) -> Vec<String> {
-        let reason = format!("there is one BackupPlan, and its name is {CLUSTER:?}");
+        let reason = format!("the BackupPlan is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
@@ -177,9 +173,9 @@ impl Rules for BackupPlanRules {
         vec![
             NAME,
             string("Latest", "The latest backup in the bucket."),
-            string("Backed-up", "Whether the last backup has everything."),
-            string("Rehearsed", "Whether the last rehearsal has read everything."),
-            string("Workers-keep", "Whether all workers have the state."),
+            string("Backed-up", "Whether the last backup is complete."),
+            string("Rehearsed", "Whether the last restore test succeeded."),
+            string("Workers-keep", "Whether all workers have a copy of the cluster state."),
             AGE,
         ]
     }
@@ -208,7 +204,7 @@ fn check_bucket(report: &mut Report, path: &Path<'_>, bucket: &Value) {
     let prefix = text(bucket, "prefix");
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/".contains(&byte);
     if !prefix.bytes().all(is_plain) {
-        report.invalid(&path.child("prefix"), prefix, "may have letters, digits, '-', '_' and '/'");
+        report.invalid(&path.child("prefix"), prefix, "may contain only letters, digits, '-', '_' and '/'");
     }
 }
 
@@ -219,7 +215,7 @@ mod tests {
     use crate::kinds::podium::identity_provider::tests::refused;
 
     #[test]
-    fn a_plan_is_refused_by_the_field_that_is_wrong() {
+    fn backup_plan_validation_names_the_invalid_field() {
         let spec =
             json!({"s3": {"endpoint": "https://s3.example", "bucket": "b", "secretName": "s"}});
         let refused = |place, value| refused("BackupPlan", spec.clone(), place, value);

@@ -1,6 +1,6 @@
-//! BGPPeer, our own kind: `podium.dev/v1`, cluster-scoped. A router that nodes tell the addresses of pools.
+//! BGPPeer (`podium.dev/v1`, cluster-scoped): a router to which nodes advertise AddressPool addresses.
 //!
-//! Deliberately elsewhere: the protocol (`podium_announce::bgp`).
+//! The protocol is implemented in `podium_announce::bgp`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,66 +21,60 @@ use crate::{GroupResource, names};
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "bgppeers");
 
 const PORT: u16 = 179;
-/// The protocol's least, 3, is more than the processors of some routers keep up with; its usual 90 is an outage.
+/// Default hold time. The protocol's minimum of 3 seconds overloads some routers' CPUs, and the customary 90 means an outage.
 const HOLD_SECONDS: u16 = 9;
-/// Stands for a number of four bytes where only two fit (RFC 6793), and is nobody's.
+/// The reserved placeholder for a four-byte ASN in a two-byte field (RFC 6793).
 const AS_TRANS: i64 = 23_456;
 
-/// See the module.
+/// A BGP router that nodes peer with.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct BgpPeer {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// Where it is, and who speaks to it.
     pub spec: BgpPeerSpec,
-    /// How the sessions are.
     pub status: BgpPeerStatus,
 }
 
-/// Where a router is, and who speaks to it.
+/// The peering settings for a router.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BgpPeerSpec {
-    /// Its address.
     pub address: Option<IpAddr>,
-    /// Its port.
     pub port: u16,
-    /// The number of its autonomous system.
+    /// The router's autonomous system number.
     #[serde(rename = "peerASN")]
     pub peer_asn: u32,
-    /// That of the nodes.
+    /// The nodes' autonomous system number.
     #[serde(rename = "localASN")]
     pub local_asn: u32,
-    /// The longest silence that ends no session.
+    /// The BGP hold time.
     pub hold_seconds: u16,
-    /// Of those that speak to it.
+    /// Selects the nodes that peer with the router.
     pub node_selector: LabelSelector,
 }
 
-/// How the sessions are.
+/// The states of the BGP sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BgpPeerStatus {
-    /// By the names of their nodes.
+    /// One session per node, by node name.
     pub sessions: Vec<BgpSession>,
 }
 
-/// How one node stands with a router.
+/// The state of one node's session with a router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BgpSession {
-    /// Whose it is.
     pub node: String,
-    /// Whether routes are told.
+    /// Whether the session is established and routes are advertised.
     pub established: bool,
-    /// Why not.
+    /// Why the session is not established.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
 impl BgpPeerSpec {
-    /// Where it listens.
+    /// The router's socket address.
     #[must_use]
     pub fn socket(&self) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.address?, self.port))
@@ -117,7 +111,7 @@ impl Rules for PeerRules {
         };
         let address = text(spec, "address");
         if !address.parse().is_ok_and(is_host) {
-            let detail = "must be the address of one host, and not link-local";
+            let detail = "must be a unicast IP address, and not link-local";
             report.invalid(&path.child("address"), address, detail);
         }
         let number = |field: &str| spec[field].as_i64().unwrap_or_default();
@@ -140,9 +134,9 @@ impl Rules for PeerRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Address", "Where the router is."),
-            integer("ASN", "The number of its autonomous system."),
-            string("Established", "How many of the nodes' sessions are."),
+            string("Address", "IP address of the router."),
+            integer("ASN", "Autonomous system number of the router."),
+            string("Established", "Number of established sessions out of the total."),
             AGE,
         ]
     }
@@ -167,7 +161,7 @@ mod tests {
     use crate::kinds::podium::identity_provider::tests::refused;
 
     #[test]
-    fn a_peer_is_refused_by_the_field_that_is_wrong() {
+    fn bgp_peer_validation_names_the_invalid_field() {
         let spec = json!({"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513});
         let refused = |place, value| refused("BGPPeer", spec.clone(), place, value);
         assert_eq!(refused("localASN", json!(4_200_000_000_u32)), [""; 0]);

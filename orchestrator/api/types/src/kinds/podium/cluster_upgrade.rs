@@ -1,8 +1,8 @@
-//! ClusterUpgrade, our own kind: `podium.dev/v1`, cluster-scoped. Which version of the operating system all machines are to run.
+//! ClusterUpgrade (`podium.dev/v1`, cluster-scoped): the desired OS version of all machines.
 //!
-//! There is one, named `cluster`: going back is the same object with another version, and nobody has to order several.
+//! It is a singleton named `cluster`. A rollback sets another version on the same object, so there are never several upgrades to order.
 //!
-//! Deliberately elsewhere: who gets it when (`podium_controllers::cluster_upgrade`), and what a machine does with it (the node).
+//! The rollout is in `podium_controllers::cluster_upgrade`, and the node installs the image.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -23,17 +23,17 @@ use crate::validation::{Path, Report, items, text};
 /// `clusterupgrades.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "clusterupgrades");
 
-/// What the one object is called.
+/// The singleton's name.
 pub const CLUSTER: &str = "cluster";
-/// The annotation by whose change the same version is asked for anew, where it has failed before.
+/// Changing this annotation retries a version that has failed.
 pub const ASKED: &str = "podium.dev/asked";
-/// The days that a window may name, in the order of a week.
+/// The valid days of a maintenance window, in weekday order.
 pub const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
-/// Machines that are away at once, if nobody says more.
+/// The default maxUnavailable.
 const MACHINES_AT_ONCE: i32 = 1;
-/// How long the first machine runs a version that the cluster has found by itself: a day has a night and a rush hour.
+/// Default soak time on the first machine for a version from a release channel. A full day includes both night and peak load.
 const WAIT_HOURS: i32 = 24;
-/// Longer versions would take other names on the boot partition, which could not be changed by one write.
+/// Longer versions would need other file names on the boot partition, which could not be renamed in a single write.
 const VERSION_BYTES: usize = 10;
 const SIGNATURE_BYTES: usize = 64;
 
@@ -66,7 +66,7 @@ impl Rules for ClusterUpgradeRules {
     }
 
     fn name_reasons(&self, name: &str) -> Vec<String> {
-        let reason = format!("there is one ClusterUpgrade, and its name is {CLUSTER:?}");
+        let reason = format!("the ClusterUpgrade is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
@@ -86,9 +86,9 @@ impl Rules for ClusterUpgradeRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Version", "The version that all machines are to run."),
-            string("Updated", "How many machines run it."),
-            string("Waits For", "What keeps it from going on."),
+            string("Version", "Desired version of all machines."),
+            string("Updated", "Number of upgraded machines."),
+            string("Waits For", "Current blocker of the upgrade."),
             AGE,
         ]
     }
@@ -107,7 +107,7 @@ impl Rules for ClusterUpgradeRules {
     }
 }
 
-/// The version and its image: both, or with a channel neither.
+/// Requires both the version and its image. With a channel, both may be omitted.
 fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let (version, image) = (text(spec, "version"), &spec["image"]);
     let (of_image, digest) = (path.child("image"), text(image, "digest"));
@@ -115,13 +115,13 @@ fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
         return;
     }
     if version.is_empty() {
-        report.required(&path.child("version"), "which version shall the machines run?");
+        report.required(&path.child("version"), "must specify the target version");
     } else if !is_version(version) {
         let detail = "must be three numbers with at most 10 characters, (e.g. 0.2.0)";
         report.invalid(&path.child("version"), version, detail);
     }
     if digest.is_empty() {
-        report.required(&of_image.child("digest"), "the version alone does not say what is run");
+        report.required(&of_image.child("digest"), "the version alone does not identify the image");
     } else if !is_digest(digest) {
         let detail = "must be sha256: and 64 hexadecimal digits in lower case";
         report.invalid(&of_image.child("digest"), digest, detail);
@@ -136,7 +136,7 @@ fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if !url.is_empty() {
         check_url(report, &of_image.child("url"), url);
         if !text(image, "reference").is_empty() {
-            report.forbidden(&of_image.child("reference"), "may not be set beside url");
+            report.forbidden(&of_image.child("reference"), "may not be set together with url");
         }
     }
 }
@@ -157,7 +157,7 @@ fn check_channel(report: &mut Report, path: &Path<'_>, channel: &Value) {
         for end in ["from", "to"] {
             let time = text(window, end);
             if minute_of_day(time).is_none() {
-                report.invalid(&path.child(end), time, "must be a time of the day, (e.g. 02:00)");
+                report.invalid(&path.child(end), time, "must be a time of day, (e.g. 02:00)");
             }
         }
     }
@@ -169,7 +169,7 @@ fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
     }
 }
 
-/// Whether a text is a version as machines have them: `0.2.0`.
+/// Whether `text` is a valid OS version, such as `0.2.0`.
 fn is_version(text: &str) -> bool {
     text.len() <= VERSION_BYTES && version_numbers(text).is_some()
 }
@@ -179,7 +179,7 @@ fn is_digest(text: &str) -> bool {
     text.strip_prefix("sha256:").is_some_and(|hex| hex.len() == 64 && hex.bytes().all(is_digit))
 }
 
-/// The minute that `02:30` is of its day; `None` for other texts.
+/// Parses a time such as `02:30` into minutes since midnight.
 #[must_use]
 pub fn minute_of_day(text: &str) -> Option<u32> {
     let number = |part: &str, below: u32| {
@@ -190,86 +190,83 @@ pub fn minute_of_day(text: &str) -> Option<u32> {
     Some(number(hour, 24)?.saturating_mul(60).saturating_add(number(minute, 60)?))
 }
 
-/// Which version the machines of a cluster are to run.
+/// The desired OS version of a cluster's machines.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterUpgrade {
     /// Standard metadata; the name is `cluster`.
     pub metadata: ObjectMeta,
-    /// What is wanted.
     pub spec: ClusterUpgradeSpec,
-    /// How far that is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<ClusterUpgradeStatus>,
 }
 
-/// What is wanted of the machines.
+/// The desired version and the rollout options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterUpgradeSpec {
-    /// `0.2.0`; empty as long as a channel has named none.
+    /// For example `0.2.0`. Empty until a channel has provided a version.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// What it is, and where it is to be had.
     pub image: OsImage,
-    /// Whether to boot it. Otherwise it is only to be ready on all machines.
+    /// Whether to boot the version. Otherwise it is only staged on all machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply: Option<bool>,
-    /// How many machines may be away at once. Voters go one at a time, whatever this says.
+    /// Maximum number of machines unavailable at once. Voters are always upgraded one at a time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<i32>,
-    /// Where the cluster looks for new versions by itself.
+    /// The release channel that the cluster checks automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<OsChannel>,
 }
 
-/// Where new versions are announced, and how they are taken.
+/// A release channel and its rollout settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsChannel {
-    /// `https://…` of a file that names the newest version, and is signed.
+    /// HTTPS URL of a signed file that names the latest version.
     pub url: String,
-    /// How long the first machine runs a version before the others get it.
+    /// Soak time on the first machine before the others are upgraded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_hours: Option<i32>,
-    /// When machines may reboot; at any time if there are none.
+    /// Maintenance windows for reboots. Empty means any time.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub windows: Vec<OsWindow>,
 }
 
-/// Hours of a week, in UTC.
+/// A weekly maintenance window, in UTC.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsWindow {
-    /// The days on which it begins, as [`DAYS`] has them; every day if there are none.
+    /// The start days, from [`DAYS`]. Empty means every day.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<String>,
-    /// `02:00`
+    /// Start time, such as `02:00`.
     pub from: String,
-    /// `05:00`; on the next day if that is no later.
+    /// End time, such as `05:00`. A time that is not after the start refers to the next day.
     pub to: String,
 }
 
-/// How far an upgrade is.
+/// The progress of an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterUpgradeStatus {
-    /// Which generation of the spec the rest is about.
+    /// The spec generation that this status refers to.
     pub observed_generation: i64,
-    /// What most of the machines that had to change ran when this generation was first seen: where they go back to.
+    /// The rollback target: the version that most of the machines to be upgraded ran when this generation was first observed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<OsRelease>,
-    /// The machine on which it did not work. From then on `before` is the goal.
+    /// The machine on which the version failed. Once set, `before` is the target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<OsFailure>,
-    /// When the first machine was blessed.
+    /// When the first machine passed boot assessment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_at: Option<Time>,
-    /// How many machines there are.
+    /// Total number of machines.
     pub machines: i32,
-    /// How many of them run the version, and have served with it.
+    /// Number of machines that run the version and have passed boot assessment.
     pub updated: i32,
-    /// For people: blockers of a drain, absent voters, a window.
+    /// Human-readable blockers: drains, unavailable voters or a maintenance window.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub waits_for: Vec<String>,
     /// `Progressing`, `Done` and `Failed`.
@@ -277,31 +274,30 @@ pub struct ClusterUpgradeStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// A version that did not work.
+/// The failure of a version on one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsFailure {
-    /// Where.
     pub machine: String,
-    /// Why, in the machine's words.
+    /// The cause reported by the machine.
     pub reason: String,
 }
 
 impl ClusterUpgradeSpec {
-    /// The release that is wanted, if one is.
+    /// The desired release, if one is set.
     #[must_use]
     pub fn release(&self) -> Option<OsRelease> {
         let release = OsRelease { version: self.version.clone(), image: self.image.clone() };
         Some(release).filter(|release| !release.image.digest.is_empty())
     }
 
-    /// Whether machines are to boot it.
+    /// Whether machines should boot the version rather than only stage it.
     #[must_use]
     pub fn applies(&self) -> bool {
         self.apply.unwrap_or(true)
     }
 
-    /// How many machines may be away at once.
+    /// The effective maxUnavailable.
     #[must_use]
     pub fn at_once(&self) -> usize {
         usize::try_from(self.max_unavailable.unwrap_or(MACHINES_AT_ONCE)).unwrap_or_default().max(1)
@@ -309,7 +305,7 @@ impl ClusterUpgradeSpec {
 }
 
 impl OsChannel {
-    /// How many hours the first machine runs a version before the others get it.
+    /// The soak time on the first machine, in hours.
     #[must_use]
     pub fn hours(&self) -> u32 {
         u32::try_from(self.wait_hours.unwrap_or(WAIT_HOURS)).unwrap_or_default()
@@ -324,7 +320,7 @@ mod tests {
     use crate::resource::Rules as _;
 
     #[test]
-    fn the_same_version_can_be_asked_for_anew() {
+    fn annotation_change_retries_the_same_version() {
         let asked = |at: &str, version: &str| json!({"metadata": {"annotations": {"podium.dev/asked": at}}, "spec": {"version": version}});
         let needs = |new, old| ClusterUpgradeRules.needs_action(&new, &old);
         assert!(!needs(asked("a", "0.2.0"), asked("a", "0.2.0")));
@@ -333,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_three_numbers_that_fit_a_name() {
+    fn version_must_be_three_numbers_within_the_length_limit() {
         for good in ["0.1.0", "10.20.30", "1.0.65535"] {
             assert!(is_version(good), "{good}");
         }
@@ -345,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn times_of_the_day_have_four_digits() {
+    fn time_of_day_requires_four_digits() {
         assert_eq!(minute_of_day("00:00"), Some(0));
         assert_eq!(minute_of_day("23:59"), Some(1439));
         for bad in ["", "2:00", "24:00", "12:60", "12", "+1:00", "12:00:00"] {

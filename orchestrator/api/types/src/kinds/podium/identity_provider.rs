@@ -1,9 +1,9 @@
-//! IdentityProvider, our own kind: `podium.dev/v1`, cluster-scoped. A provider of OpenID Connect whose ID tokens the API takes.
+//! IdentityProvider (`podium.dev/v1`, cluster-scoped): an OpenID Connect (OIDC) provider whose ID tokens the API server accepts.
 //!
-//! Its spec is what an entry of `jwt` is in Kubernetes' AuthenticationConfiguration. That is a file on each server there; an object
-//! holds for all voters at once.
+//! The spec corresponds to one `jwt` entry in Kubernetes' AuthenticationConfiguration. Kubernetes reads that from a file on each server,
+//! whereas this object applies to all voters at once.
 //!
-//! Deliberately elsewhere: what a token is worth (`podium_api::authentication::oidc`).
+//! Token verification is in `podium_api::authentication::oidc`.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::validation::{Path, Report, items, text};
 /// `identityproviders.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "identityproviders");
 
-/// Users and groups whose names begin so are the cluster's own.
+/// User and group name prefixes reserved for the cluster.
 const OWN_PREFIXES: [&str; 2] = ["system:", "podium:"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -31,7 +31,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     }
 }
 
-/// Whether a name of a user or a group is one that no provider gives.
+/// Whether a user or group name is reserved, so that no provider may assert it.
 #[must_use]
 pub fn is_reserved(name: &str) -> bool {
     OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
@@ -60,7 +60,7 @@ impl Rules for IdentityProvider {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Issuer", "Who signs the tokens."), AGE]
+        vec![NAME, string("Issuer", "Issuer of the tokens."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -69,7 +69,7 @@ impl Rules for IdentityProvider {
     }
 }
 
-/// Refuses those of some fields that say something, and tells whether there were any.
+/// Rejects those of `fields` that are set as unsupported, and returns whether there were any.
 fn refuse(report: &mut Report, path: &Path<'_>, object: &Value, fields: &[&str]) -> bool {
     let before = report.count();
     for field in fields {
@@ -92,14 +92,14 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
     }
     let (of_audiences, audiences) = (path.child("audiences"), items(issuer, "audiences"));
     if audiences.is_empty() {
-        report.required(&of_audiences, "without one, tokens for any other program would count");
+        report.required(&of_audiences, "at least one audience is required; otherwise tokens for any other application would be accepted");
     }
     for (index, _) in audiences.iter().enumerate().filter(|(_, audience)| *audience == "") {
         report.required(&of_audiences.index(index), "");
     }
     let policy = path.child("audienceMatchPolicy");
     match text(issuer, "audienceMatchPolicy") {
-        "" if audiences.len() > 1 => report.required(&policy, "MatchAny, for several audiences"),
+        "" if audiences.len() > 1 => report.required(&policy, "must be MatchAny when there are several audiences"),
         "" => {}
         _ => report.one_of(&policy, &issuer["audienceMatchPolicy"], &["MatchAny"]),
     }
@@ -116,15 +116,15 @@ fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
         if !has_claim && (field == "username" || !prefix.is_empty()) {
             report.required(&path.child("claim"), "");
         } else if has_claim && field != "uid" && mapping["prefix"].is_null() {
-            report.required(&path.child("prefix"), "it may be empty, but that has to be said");
+            report.required(&path.child("prefix"), "must be set when claim is set; use an empty string for no prefix");
         } else if is_reserved(prefix) {
-            report.invalid(&path.child("prefix"), prefix, "such names are the cluster's own");
+            report.invalid(&path.child("prefix"), prefix, "the prefixes system: and podium: are reserved for the cluster");
         }
     }
     refuse(report, path, mappings, &["extra"]);
 }
 
-/// A place that is asked over TLS, and nothing beside it.
+/// Requires an HTTPS URL without user information, query or fragment.
 pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
     let rest = url.strip_prefix("https://").unwrap_or_default();
     let host = rest.split('/').next().unwrap_or_default();
@@ -138,7 +138,7 @@ pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
     }
 }
 
-/// Certificates in PEM.
+/// Validates a PEM CA bundle.
 pub(super) fn check_authorities(report: &mut Report, path: &Path<'_>, text: &str) {
     match pem::read(text) {
         Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "holds no certificate"),

@@ -1,9 +1,10 @@
-//! JoinToken, our own kind: `podium.dev/v1`, cluster-scoped. What lets machines into the cluster, for a time and so many.
+//! JoinToken (`podium.dev/v1`, cluster-scoped): allows machines to join the cluster, limited by time and number of uses (the counterpart of
+//! a kubeadm bootstrap token).
 //!
-//! It holds no secret: the token that machines have is an Ed25519 key, and this is its public half. The one called [`FOUNDING`] has no
-//! key, and stands for the config's `cluster.token`.
+//! The object holds no secret. The machines' token is an Ed25519 private key, and the object holds the public key. The token named
+//! [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
 //!
-//! Deliberately elsewhere: the proof (`podium_peer`), and the transaction that admits (`podium_api::pipeline`).
+//! The proof of possession is in `podium_peer`, and the join transaction is in `podium_api::pipeline`.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -17,32 +18,32 @@ use crate::{GroupResource, names, time};
 /// `jointokens.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "jointokens");
 
-/// The name of the token that every machine's config has.
+/// The name of the token that is in every machine config.
 pub const FOUNDING: &str = "founding";
-/// On a Machine: the name of the token that it came by.
+/// The Machine label with the name of the token that it joined with.
 pub const LABEL: &str = "podium.dev/join-token";
-/// As `spec.right`: its machines run pods, and vote only if an administrator says so.
+/// A value of `spec.right`: machines run pods, and become voters only if an administrator allows it.
 pub const WORKER: &str = "Worker";
-/// As `spec.right`: the cluster may give its machines a vote, and with it all of its state.
+/// A value of `spec.right`: the cluster may make the machines voters, which gives them all cluster state.
 pub const VOTER: &str = "Voter";
 /// 32 bytes in base64.
 const KEY_LETTERS: usize = 44;
 
-/// Why a token admits nobody.
+/// The reason a token can no longer be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InactiveReason {
-    /// With the reason.
+    /// Holds the revocation reason.
     #[error("was revoked: {0}")]
     Revoked(String),
-    /// When.
+    /// Holds the expiry time.
     #[error("has expired at {0}")]
     Expired(String),
-    /// As many machines have come as it was for.
+    /// The use limit is reached.
     #[error("is used up")]
     Spent,
 }
 
-/// Why this token admits nobody now, if it does not.
+/// Returns why the token is unusable at `now`, or `None` if it is valid.
 #[must_use]
 pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     if let Some(reason) = str_at(token, &["spec", "revoked"]) {
@@ -55,19 +56,19 @@ pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     uses_left(token).is_some_and(|left| left == 0).then_some(InactiveReason::Spent)
 }
 
-/// How many machines a token with `spec.uses` has admitted.
+/// The number of machines that have joined with a token that has `spec.uses`.
 #[must_use]
 pub fn used(token: &Value) -> i64 {
     i64_at(token, &["status", "used"]).unwrap_or_default()
 }
 
-/// How many more it is for; `None`: any number.
+/// The remaining uses, or `None` if unlimited.
 #[must_use]
 pub fn uses_left(token: &Value) -> Option<i64> {
     i64_at(token, &["spec", "uses"]).map(|uses| uses.saturating_sub(used(token)).max(0))
 }
 
-/// How a token stands, in one word.
+/// The token's state for display.
 #[must_use]
 pub fn state(token: &Value, now: Timestamp) -> &'static str {
     match closed(token, now) {
@@ -95,7 +96,7 @@ impl Rules for JoinToken {
         spec.entry("right").or_insert_with(|| WORKER.into());
     }
 
-    /// It is the value of a label.
+    /// The name is used as a label value.
     fn name_reasons(&self, name: &str) -> Vec<String> {
         names::dns_label(name)
     }
@@ -104,8 +105,8 @@ impl Rules for JoinToken {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         let key = path.child("publicKey");
         match (object::name(object) == FOUNDING, str_at(spec, &["publicKey"])) {
-            (true, Some(_)) => report.forbidden(&key, "this token is the config's cluster.token"),
-            (false, None) => report.required(&key, "`podium token create` makes one"),
+            (true, Some(_)) => report.forbidden(&key, "may not be set on the token that represents cluster.token from the machine config"),
+            (false, None) => report.required(&key, "generate a token with `podium token create`"),
             (false, Some(text)) if !is_key(text) => {
                 report.invalid(&key, text, "must be 32 bytes in base64");
             }
@@ -121,10 +122,10 @@ impl Rules for JoinToken {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("State", "Whether it admits machines."),
-            string("Right", "What its machines may become."),
-            string("Uses-Left", "How many more machines it is for."),
-            string("Expires", "When it ends."),
+            string("State", "Whether the token can be used."),
+            string("Right", "Role that the token grants."),
+            string("Uses-Left", "Number of remaining uses."),
+            string("Expires", "Expiry time."),
             AGE,
         ]
     }

@@ -1,7 +1,7 @@
-//! Machine, our own kind: `podium.dev/v1`, cluster-scoped.
+//! Machine (`podium.dev/v1`, cluster-scoped): the host behind the Node of the same name.
 //!
-//! A Machine is the computer under a Node of the same name. Its spec is what other machines need in order to reach it, its
-//! status is what the machine tells about itself. Who runs pods, and how full it is, stands in the Node.
+//! The spec holds the connection details that other machines need, and the status is self-reported. Pod scheduling and capacity are
+//! described by the Node.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -28,10 +28,10 @@ use crate::validation::{Path, Report, range, text};
 /// `machines.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machines");
 
-/// On a Machine: those of its addresses at which a voter has met its key, with commas between them. No node writes it.
+/// Machine annotation with the comma-separated addresses at which a voter has verified the machine's key. Nodes do not write it.
 pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 
-/// An annotation: the key of the machine's store is to have at least this number.
+/// Annotation that requests a store key with at least this number.
 pub const STORE_KEY: &str = "podium.dev/store-key";
 
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
@@ -98,14 +98,14 @@ impl Rules for MachineRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Ready", "Whether the machine says that it serves."),
-            Column::new("boolean", "Voter", "Whether the machine votes in the store."),
+            string("Ready", "Whether the machine reports that it is ready."),
+            Column::new("boolean", "Voter", "Whether the machine is a Raft voter."),
             string("Version", "The version that the machine runs."),
-            string("Address", "Its preferred address."),
-            string("Uptime", "The time since it booted."),
+            string("Address", "Preferred address of the machine."),
+            string("Uptime", "Time since the last boot."),
             AGE,
-            string("Boot-Time", "How long its last boot took.").wide(),
-            string("Kernel", "The release of its kernel.").wide(),
+            string("Boot-Time", "Duration of the last boot.").wide(),
+            string("Kernel", "Kernel release.").wide(),
         ]
     }
 
@@ -147,19 +147,17 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// A computer of the cluster.
+/// A host in the cluster.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Machine {
     /// Standard metadata; the name is that of the machine's Node.
     pub metadata: ObjectMeta,
-    /// How others reach it.
     pub spec: MachineSpec,
-    /// What it reports.
     pub status: Option<MachineStatus>,
 }
 
 impl Machine {
-    /// The addresses that it says it has.
+    /// The machine's self-reported addresses.
     #[must_use]
     pub fn claimed_addresses(&self) -> BTreeSet<IpAddr> {
         let listed = self.status.iter().flat_map(|status| &status.addresses);
@@ -168,93 +166,94 @@ impl Machine {
         listed.chain(endpoint.map(|it| it.ip())).collect()
     }
 
-    /// See [`PROVEN_ADDRESSES`]; `None` of one that nobody has looked at, as versions before did not.
+    /// See [`PROVEN_ADDRESSES`]. `None` if the machine has never been verified, which earlier releases did not do.
     #[must_use]
     pub fn proven_addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let text = self.metadata.annotations.as_ref()?.get(PROVEN_ADDRESSES)?;
         Some(text.split(',').filter_map(|address| address.trim().parse().ok()).collect())
     }
 
-    /// Whether it says that it votes, which no other machine can begin to say.
+    /// Whether the machine reports that it is a voter. A non-voter cannot set this.
     #[must_use]
     pub fn votes(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.voter == Some(true))
     }
 
-    /// Whether an address that it claims counts as its own. A voter is believed: it could write the proof itself.
+    /// Whether a claimed address counts as verified. Voters are trusted, since they could write the annotation themselves.
     #[must_use]
     pub fn has_proven(&self, address: IpAddr) -> bool {
         self.votes() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
     }
 }
 
-/// How other machines reach this one.
+/// A machine's connection details and desired state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MachineSpec {
-    /// The public half of its identity key (SubjectPublicKeyInfo in DER, base64): whoever proves it is this machine.
+    /// Public identity key (SubjectPublicKeyInfo in DER, base64). The holder of the private key authenticates as this machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity_key: Option<String>,
-    /// The public key of its overlay link (WireGuard, base64).
+    /// WireGuard public key of the overlay interface (base64).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
-    /// `address:port` at which its overlay link receives.
+    /// The `address:port` on which the overlay interface listens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// The largest packet that passes between it and other machines, in bytes, while that is less than its link claims.
+    /// Path MTU to other machines, in bytes. Set only while it is below the interface's MTU.
     #[serde(skip_serializing_if = "Option::is_none", rename = "pathMTU")]
     pub path_mtu: Option<i32>,
-    /// The ranges of pod addresses that are on this machine.
+    /// Pod CIDRs assigned to this machine.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "podCIDRs")]
     pub pod_cidrs: Vec<String>,
-    /// Whether it may vote in the store. The word of an administrator, or of the token that it joined with; never its own.
+    /// Eligibility as a Raft voter. Set by an administrator or from the join token, never by the machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub voting: Option<VoterEligibility>,
-    /// Which version it should run. The leader's word, never its own.
+    /// The desired OS version. Set by the leader, never by the machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub os: Option<OsOrder>,
-    /// How it came, if the cluster has booted it over the network.
+    /// Provisioning details, if the cluster booted the machine over the network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newcomer: Option<PendingMachine>,
 }
 
 impl MachineSpec {
-    /// Whether it has only asked to be let in: until it has joined, it is no machine of the cluster.
+    /// Whether the machine has requested to join but is not yet a cluster member.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.newcomer.is_some() && self.identity_key.is_none()
     }
 }
 
-/// A blank machine that the cluster has booted, or one whose token asks for approval. All but `approved` is the word of a stranger.
+/// A machine pending approval: network-booted by the cluster, or holding a token that requires approval. All fields except `approved` are
+/// untrusted input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PendingMachine {
-    /// Where it waits.
+    /// The address at which the machine waits.
     pub address: String,
-    /// Of the key that it has until it is switched off; its console shows the same.
+    /// Fingerprint of the machine's temporary key, which lasts until power-off. The console shows it too.
     pub fingerprint: String,
-    /// What it says it is made of.
+    /// Self-reported hardware description.
     pub hardware: String,
-    /// Whether it shall be given the cluster's secrets. Holds for this fingerprint alone.
+    /// Whether the machine may receive the cluster's secrets. Applies only to this fingerprint.
     pub approved: bool,
-    /// Why it did not take them, if it was approved before.
+    /// Why the machine rejected the secrets after an earlier approval.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
 }
 
-/// Whether a machine may vote, and how much it is wanted.
+/// A machine's eligibility and priority as a Raft voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoterEligibility {
-    /// It gets a seat before others.
+    /// Promoted before other machines.
     Preferred,
-    /// It gets one where one is free.
+    /// Promoted when a voter is needed.
     Allowed,
-    /// It gets one only where nobody else can have it, and gives it away as soon as somebody can.
+    /// Promoted only if no other machine is eligible, and replaced as soon as one is.
     Reserve,
-    /// It gets none.
+    /// Never promoted.
     Denied,
-    /// It was stolen or taken over: it gets none, and no machine of the cluster speaks to it.
+    /// Stolen or compromised: never promoted, and no cluster member communicates with it.
     Expelled,
 }
 
@@ -262,41 +261,41 @@ impl VoterEligibility {
     const NAMES: [&str; 5] = ["Preferred", "Allowed", "Reserve", "Denied", "Expelled"];
 }
 
-/// What a machine reports about itself.
+/// A machine's self-reported status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MachineStatus {
-    /// Its own addresses, the preferred one first.
+    /// The machine's addresses, preferred first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<NodeAddress>,
     /// Changes with every boot.
     #[serde(skip_serializing_if = "Option::is_none", rename = "bootID")]
     pub boot_id: Option<String>,
-    /// When it booted, by its own clock.
+    /// Boot time, by the machine's own clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub booted_at: Option<Time>,
-    /// The version of Podium that it runs.
+    /// The running Podium version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The release of its kernel.
+    /// The kernel release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,
-    /// Its processor architecture, by Kubernetes' name (`amd64`).
+    /// The CPU architecture, as Kubernetes names it (`amd64`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub architecture: Option<String>,
-    /// Whether it votes in the store.
+    /// Whether the machine is a Raft voter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub voter: Option<bool>,
-    /// The phases of its last boot, in order.
+    /// The phases of the last boot, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub phases: Vec<BootPhase>,
-    /// What its slots hold, and how far it is with what it should run.
+    /// Boot slot contents and upgrade progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub os: Option<OsStatus>,
-    /// What is left for new volumes of the class `local`.
+    /// Free capacity for new volumes of the StorageClass `local`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub room: Vec<DiskCapacity>,
-    /// With what its log and snapshots are encrypted, if it has some and they are.
+    /// The key that encrypts the Raft log and snapshots, if the machine has them and they are encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_key: Option<StoreKey>,
     /// `Ready` and others.
@@ -304,18 +303,18 @@ pub struct MachineStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// The key of one machine's copy of the store.
+/// The encryption key of one machine's replica of the store.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StoreKey {
-    /// Each is higher than the one before.
+    /// Increases with each rotation.
     pub number: i64,
-    /// When it was made.
+    /// When the key was generated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub made_at: Option<Time>,
-    /// Whether the one before it is still on the disk, or files that are in the clear.
+    /// Whether the previous key or unencrypted files are still on disk.
     pub rotating: bool,
-    /// Whether it lies on an encrypted STATE; if not, who has the disk has the key.
+    /// Whether the key is on an encrypted STATE partition. Otherwise anyone with the disk can read it.
     pub sealed: bool,
 }
 
@@ -323,9 +322,7 @@ pub struct StoreKey {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BootPhase {
-    /// What it did.
     pub name: String,
-    /// How long it took.
     pub duration_milliseconds: i64,
 }
 
@@ -350,7 +347,7 @@ impl k8s_openapi::Metadata for Machine {
     }
 }
 
-/// The wire form, with the two fields that every object carries.
+/// The serialized form, which adds apiVersion and kind.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SerializedMachine {
@@ -402,7 +399,7 @@ mod tests {
     use crate::object::{from_value, to_value};
 
     #[test]
-    fn machine_survives_the_wire() {
+    fn machine_serialization_round_trips() {
         let object = json!({
             "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": "m1"},
             "spec": {"identityKey": "i", "publicKey": "k", "endpoint": "10.0.2.15:51820", "podCIDRs": ["10.244.0.0/24"]},

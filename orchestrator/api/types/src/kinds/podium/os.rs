@@ -1,20 +1,20 @@
-//! The operating system of a machine: what it should run, and how far that is. Machine and ClusterUpgrade share these types.
+//! Desired OS version and upgrade status of a machine. Machine and ClusterUpgrade share these types.
 
 use serde::{Deserialize, Serialize};
 
-/// Which image of the operating system, and where it is to be had. Without a place: from a machine that has it.
+/// An OS image and its location. Without a location, it is fetched from a machine that has it.
 ///
-/// Machines tell each other of it in a form that knows no absent fields, so none is skipped.
+/// Machines exchange this type in a format that cannot omit fields, so none is skipped in serialization.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsImage {
     /// `sha256:…` of the file.
     pub digest: String,
-    /// Ed25519, base64, of the line that `podium_init::os_image::signed_line` gives.
+    /// Base64 Ed25519 signature of the line that `podium_init::os_image::signed_line` returns.
     pub signature: Option<String>,
-    /// `https://…`
+    /// HTTPS URL of the file.
     pub url: Option<String>,
-    /// An artifact of a registry, whose only layer is the file.
+    /// A registry artifact whose only layer is the file.
     pub reference: Option<String>,
 }
 
@@ -24,46 +24,43 @@ pub struct OsImage {
 pub struct OsRelease {
     /// `0.2.0`
     pub version: String,
-    /// What it is, and where it is to be had.
     pub image: OsImage,
 }
 
-/// `Machine.spec.os`: what the machine should have. Written by the leader, never by a node.
+/// `Machine.spec.os`: the desired OS version. Written by the leader, never by a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsOrder {
     /// `0.2.0`
     pub version: String,
-    /// What it is, and where it is to be had.
     pub image: OsImage,
-    /// Whether to boot it. Otherwise it is to be ready in the other slot.
+    /// Whether to boot the version. Otherwise it is only staged in the inactive slot.
     pub boot: bool,
-    /// Of the ClusterUpgrade: a version that has failed is tried again only under another one.
+    /// The ClusterUpgrade's generation. A failed version is retried only under a new one.
     pub generation: i64,
 }
 
-/// `Machine.status.os`: how far that is. Written by the node.
+/// `Machine.status.os`: the upgrade progress. Written by the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsStatus {
-    /// The image that runs, and whether it is blessed.
+    /// The running image, and whether it has passed boot assessment.
     pub running: OsSlot,
-    /// The other slot.
+    /// The inactive boot slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other: Option<OsSlot>,
-    /// Which order the rest is about; 0 for none.
+    /// The generation of the desired state that the other fields refer to; 0 for none.
     pub generation: i64,
-    /// How far that order is.
     pub phase: OsPhase,
-    /// For people: what is waited for, or why it failed.
+    /// Human-readable description of the pending step or the failure.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Why the image was refused, a line for each check.
+    /// Why the image was rejected, with one entry per failed check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<OsRefusal>,
 }
 
-/// An image on a machine.
+/// The image in one boot slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsSlot {
@@ -71,54 +68,54 @@ pub struct OsSlot {
     pub version: String,
     /// `sha256:…` of the file.
     pub digest: String,
-    /// Whether it has served.
+    /// Whether the image has passed boot assessment.
     pub blessed: bool,
 }
 
-/// How far an order is.
+/// The phase of a machine's upgrade.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OsPhase {
-    /// The image is on its way.
+    /// The image is being downloaded.
     Fetching,
-    /// A check has refused it, and nothing was written.
+    /// A check rejected the image, and nothing was written.
     Refused,
-    /// It is in the other slot.
+    /// The image is in the inactive slot.
     Staged,
-    /// The machine goes down to boot it.
+    /// The machine is rebooting into the image.
     Booting,
-    /// It runs, and has to show that it serves.
+    /// The image is running and under boot assessment.
     Trying,
-    /// It runs, and is blessed.
+    /// The image is running and has passed boot assessment.
     Running,
-    /// It was tried, and the version before it runs again.
+    /// The image failed, and the machine rolled back to the previous version.
     FellBack,
-    /// There is no order, or a later version of Podium has a word here that this one does not know.
+    /// No upgrade is requested, or the phase comes from a newer Podium release.
     #[default]
     #[serde(other)]
     Idle,
 }
 
-/// Why a machine does not take an image.
+/// A failed preflight check of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsRefusal {
-    /// The check, in one word: `room`.
+    /// The check's one-word name, such as `room`.
     pub check: String,
-    /// What it has found.
+    /// The problem found.
     pub found: String,
-    /// What to do about it.
+    /// The suggested remedy.
     pub advice: String,
 }
 
 impl OsRelease {
-    /// Whether it is a later version, as the boot manager compares them.
+    /// Whether this version is newer than `other`, in the boot manager's ordering.
     #[must_use]
     pub fn is_later_than(&self, other: &Self) -> bool {
         version_numbers(&self.version) > version_numbers(&other.version)
     }
 }
 
-/// The numbers of `0.2.0`; `None` for other texts.
+/// Parses a version such as `0.2.0`.
 pub(super) fn version_numbers(text: &str) -> Option<[u16; 3]> {
     let number = |part: &str| {
         let is_plain = part == "0" || !part.starts_with(['0', '+']);
@@ -130,7 +127,7 @@ pub(super) fn version_numbers(text: &str) -> Option<[u16; 3]> {
 }
 
 impl OsOrder {
-    /// Whether it is for this release, wherever that is to be had.
+    /// Whether this requests `release`, regardless of the image's location.
     #[must_use]
     pub fn is_for(&self, release: &OsRelease) -> bool {
         self.image.digest == release.image.digest
@@ -138,7 +135,7 @@ impl OsOrder {
 }
 
 impl OsSlot {
-    /// Whether it holds this release.
+    /// Whether the slot contains `release`.
     #[must_use]
     pub fn holds(&self, release: &OsRelease) -> bool {
         !self.digest.is_empty() && self.digest == release.image.digest
@@ -150,7 +147,7 @@ mod tests {
     use super::OsRelease;
 
     #[test]
-    fn versions_are_compared_by_their_numbers() {
+    fn versions_compare_numerically() {
         let release =
             |version: &str| OsRelease { version: version.to_owned(), ..OsRelease::default() };
         for (later, earlier) in [("0.10.0", "0.9.9"), ("1.0.0", "0.65535.9"), ("0.0.1", "")] {

@@ -1,8 +1,8 @@
-//! Person, our own kind: `podium.dev/v1`, cluster-scoped. Somebody who may speak to the API.
+//! Person (`podium.dev/v1`, cluster-scoped): an API user who authenticates with a client certificate.
 //!
-//! Their certificate names the Person's uid, and counts as long as the Person is there: a certificate cannot be taken back, an object
-//! can be deleted. What they may do is said by RoleBindings and ClusterRoleBindings that name the user of the same name. (Kubernetes has
-//! no objects for users, but `users` in its roles; so the kind is called otherwise.)
+//! The certificate contains the Person's UID and is accepted only while the Person exists, so deleting the object revokes it. Permissions
+//! come from RoleBindings and ClusterRoleBindings for the user of the same name. The kind is not called User because Kubernetes, which has
+//! no user objects, already uses `users` in RBAC rules.
 
 use serde_json::Value;
 
@@ -15,9 +15,9 @@ use crate::validation::{Path, Report};
 /// `people.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "people");
 
-/// Whoever has the administrator's key is called so.
+/// The username of the admin key's holder.
 const ADMINISTRATOR: &str = "admin";
-/// Names before which this stands are of programs.
+/// The prefix reserved for system components.
 const SYSTEM_PREFIX: &str = "system:";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -37,7 +37,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Person;
 
 impl Rules for Person {
-    /// People are called `anna@example.com`, too.
+    /// Allows names such as `anna@example.com`.
     fn name_reasons(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
@@ -45,7 +45,7 @@ impl Rules for Person {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let name = object::name(object);
         if name == ADMINISTRATOR || name.starts_with(SYSTEM_PREFIX) {
-            let detail = "this name is the cluster's own; people have others";
+            let detail = "this name is reserved for the cluster; choose another username";
             report.invalid(&Path::Root.child("metadata").child("name"), name, detail);
         }
     }

@@ -1,9 +1,8 @@
-//! PodNetwork, our own kind: `podium.dev/v1`, cluster-scoped. The network of which nodes get their parts for pods, where that of the
-//! machine config is too small. There is one, or none.
+//! PodNetwork (`podium.dev/v1`, cluster-scoped): an optional singleton that expands the cluster CIDR from which nodes get their pod CIDRs.
 //!
-//! It holds the config's network, so it is still one prefix and no address changes its meaning.
+//! It must contain the machine config's CIDR, so the network remains a single prefix and existing addresses keep their meaning.
 //!
-//! Deliberately elsewhere: what it must hold and must not, which depends on the cluster (`podium_api`).
+//! Containment and overlap checks depend on the cluster and are in `podium_api`.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,35 +17,35 @@ use crate::{GroupResource, ObjectKey};
 /// `podnetworks.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podnetworks");
 
-/// The name of the one there may be.
+/// The singleton's name.
 pub const CLUSTER: &str = "cluster";
 
-/// The length of the prefix that each node gets: 253 pods, more than a machine takes.
+/// Prefix length of each node's pod CIDR. It allows 253 pods, more than a machine runs.
 pub const NODE_PREFIX: u8 = 24;
 
-/// As for the config's: all of 10.0.0.0/8, and 65,536 nodes.
+/// The same limit as in the machine config: all of 10.0.0.0/8, or 65,536 nodes.
 const SHORTEST_PREFIX: u8 = 8;
 
-/// Where it is.
+/// The singleton's key.
 #[must_use]
 pub fn key() -> ObjectKey {
     ObjectKey::new(RESOURCE, "", CLUSTER)
 }
 
-/// The network that an object of this kind names.
+/// The CIDR in a PodNetwork's spec.
 #[must_use]
 pub fn cidr(object: &Value) -> Option<Cidr> {
     str_at(object, &["spec", "cidr"])?.parse().ok()
 }
 
-/// The pod network of a cluster whose config says `first`, and that has this PodNetwork in its stored form.
+/// The effective cluster CIDR, given the machine config's CIDR (`first`) and the stored PodNetwork.
 #[must_use]
 pub fn in_force(first: Cidr, stored: Option<&[u8]>) -> Cidr {
     let object = stored.and_then(|stored| serde_json::from_slice(stored).ok());
     object.as_ref().and_then(cidr).filter(|grown| grown.holds(first)).unwrap_or(first)
 }
 
-/// For how many nodes a network has parts.
+/// The number of node pod CIDRs that fit in `network`.
 #[must_use]
 pub fn room(network: Cidr) -> usize {
     1 << NODE_PREFIX.saturating_sub(network.prefix())
@@ -64,7 +63,7 @@ struct PodNetwork;
 
 impl Rules for PodNetwork {
     fn name_reasons(&self, name: &str) -> Vec<String> {
-        let reason = format!("there is one PodNetwork, and its name is {CLUSTER:?}");
+        let reason = format!("the PodNetwork is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
@@ -74,9 +73,9 @@ impl Rules for PodNetwork {
         let text = str_at(object, &["spec", "cidr"]).unwrap_or_default();
         let is_fit = |it: &Cidr| !it.is_ipv6() && it.prefix() >= SHORTEST_PREFIX;
         match cidr(object).filter(is_fit) {
-            None if text.is_empty() => report.required(&path, "the network, (e.g. 10.192.0.0/10)"),
+            None if text.is_empty() => report.required(&path, "must specify the pod network, (e.g. 10.192.0.0/10)"),
             None => {
-                let why = "must be a range of IPv4, of at most a /8, (e.g. 10.192.0.0/10)";
+                let why = "must be an IPv4 CIDR of at most a /8, (e.g. 10.192.0.0/10)";
                 report.invalid(&path, text, why);
             }
             Some(cidr) if cidr.to_string() == text => {}
@@ -87,8 +86,8 @@ impl Rules for PodNetwork {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let room = string("Room", "For how many nodes it has parts.");
-        vec![NAME, string("CIDR", "The addresses of pods."), room, AGE]
+        let room = string("Room", "Number of nodes that the network can hold.");
+        vec![NAME, string("CIDR", "Pod address range."), room, AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

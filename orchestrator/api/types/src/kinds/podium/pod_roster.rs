@@ -1,8 +1,8 @@
-//! PodRoster, our own kind: `podium.dev/v1`, cluster-scoped. What NetworkPolicies need to know of one node's pods, for the other nodes.
+//! PodRoster (`podium.dev/v1`, cluster-scoped): the identities of one node's pods, which other nodes need to enforce NetworkPolicies.
 //!
-//! The leader writes one for each node as long as the cluster has a policy; nodes only read them.
+//! The leader writes one per node while the cluster has any policy. Nodes only read them.
 //!
-//! Deliberately elsewhere: what is in it (`podium_network_policy::pod_roster`).
+//! The contents are defined in `podium_network_policy::pod_roster`.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -23,7 +23,7 @@ struct PodRoster;
 
 impl Rules for PodRoster {
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, integer("Identities", "How many kinds of pods policies can tell apart."), AGE]
+        vec![NAME, integer("Identities", "Number of pod groups that policies can distinguish."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -1,18 +1,18 @@
-//! ReplicatedVolume, our own kind: `podium.dev/v1`, cluster-scoped. A volume that the kernel mirrors on several nodes.
+//! ReplicatedVolume (`podium.dev/v1`, cluster-scoped): a volume that the kernel mirrors across nodes.
 //!
-//! The spec is the leader's order: how large, and who has copies. The status is *the record*, which only those nodes write, each change
-//! guarded by the revision that it was decided on: who writes, which copies are in sync, and what each copy says of itself. Nothing is
-//! written while nothing happens. The name is the handle that a PersistentVolume has.
+//! The leader writes the spec: the size and the replica placement. Only the replicas' nodes write the status: the primary, the in-sync set
+//! and each replica's own state. Every status change is conditional on the revision that it was based on, and nothing is written in steady
+//! state. The name is the PersistentVolume's handle.
 //!
 //! ```text
-//!   a copy:      stale ──► joining ──► in sync        and from both of them back to stale
-//!   the volume:  no writer ──► taken (epoch + 1) ──► open ──► no writer        taken anew from any of them
+//!   a replica:   stale ──► resyncing ──► in sync        and from either back to stale
+//!   the volume:  no primary ──► promoted (epoch + 1) ──► open ──► no primary        a new promotion can start in any state
 //! ```
 //!
-//! Invariants: a copy in sync has every write whose flush was acknowledged, and the last one is never given up.
+//! Invariants: an in-sync replica has every write whose flush was acknowledged, and the last in-sync replica is never removed.
 //!
-//! Deliberately elsewhere: which changes of the record are legal ([`transition`]), when they are made (`podium_replicated_volumes`), who orders
-//! what (`podium_controllers`), and the kernel's side (`podium_disks::replicated`).
+//! [`transition`] defines the legal status changes, `podium_replicated_volumes` makes them, `podium_controllers` writes the spec, and
+//! `podium_disks::replicated` drives the kernel.
 
 pub mod health;
 pub mod transition;
@@ -35,205 +35,198 @@ use crate::validation::{Path, Report};
 /// `replicatedvolumes.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "replicatedvolumes");
 
-/// The driver of such volumes.
+/// The driver name of replicated volumes.
 pub const REPLICATED_DRIVER: &str = "replicated.podium.dev";
 
-/// Before the volume's name in the `source` of an Allotment that a [`SnapshotOrder`] fills.
+/// Prefix of the volume's name in the `source` of an Allotment that a [`SnapshotOrder`] fills.
 pub const SOURCE_PREFIX: &str = "replicated:";
 
 /// The annotation behind [`ReplicatedVolume::min_in_sync`]. Unlike a spec field, it survives an update through an API server of a
 /// release that does not know it.
 pub const MIN_IN_SYNC: &str = "podium.dev/min-in-sync-copies";
 
-/// The number of a copy: from 1, and given once in the life of a volume.
+/// A replica ID. IDs start at 1 and are never reused within a volume.
 pub type CopyId = u32;
 
-/// The copy that is made from [`ReplicatedVolumeSpec::source`].
+/// The replica that is cloned from [`ReplicatedVolumeSpec::source`].
 pub const FIRST_COPY: CopyId = 1;
 
-/// See the module.
+/// A volume mirrored across nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicatedVolume {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// The order.
     pub spec: ReplicatedVolumeSpec,
-    /// The record.
     pub status: ReplicatedVolumeStatus,
 }
 
-/// What the nodes are to keep.
+/// The desired state of a replicated volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReplicatedVolumeSpec {
-    /// How large it is to be, at least.
+    /// Minimum size.
     pub bytes: u64,
-    /// It is a device without a file system.
+    /// Whether the volume is a raw block device without a file system.
     pub block: bool,
-    /// How many copies it should have.
+    /// Desired number of replicas.
     pub replicas: u32,
-    /// Who has them; one at most on a node.
+    /// Replica placement; at most one per node.
     pub copies: Vec<CopyOrder>,
-    /// The highest number that a copy has ever had.
+    /// The highest replica ID ever assigned.
     pub last_copy: CopyId,
-    /// The Allotment that it begins as a copy of, on the node of [`FIRST_COPY`]; empty if it begins empty.
+    /// The Allotment to clone on the node of [`FIRST_COPY`], or empty for a blank volume.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
-    /// `namespace/name` of the claim for which it was made.
+    /// `namespace/name` of the PVC for which the volume was created.
     pub claim: String,
-    /// The uid of that claim, until a volume names it.
+    /// That PVC's UID, until a PersistentVolume references this object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub made_for: String,
-    /// The snapshot that is to be taken now.
+    /// The currently requested snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SnapshotOrder>,
-    /// An administrator's word that a stale copy is to be the volume.
+    /// An administrator's decision to continue from a stale replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted_loss: Option<AcceptedLoss>,
-    /// The order to erase all copies.
+    /// Requests erasure of all replicas.
     pub erase: bool,
 }
 
-/// One copy, as it is ordered.
+/// The desired state of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CopyOrder {
-    /// Its number.
     pub id: CopyId,
-    /// Who has it.
     pub node_name: String,
-    /// The disk of `machine.disks` that it must lie on; empty leaves that to the node.
+    /// The required disk from `machine.disks`. If empty, the node chooses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// The order to erase it. From then on it counts for nothing.
+    /// Requests erasure. From then on the replica is no longer a member.
     pub erase: bool,
 }
 
-/// A snapshot that is to be taken.
+/// A snapshot request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotOrder {
-    /// The Allotment that gets it, on the node of the copy.
+    /// The target Allotment, on the replica's node.
     pub name: String,
-    /// Of which copy, as soon as that is in sync.
+    /// The replica to snapshot once it is in sync.
     pub copy: CopyId,
 }
 
-/// What was written since a copy became stale is given up.
+/// Acceptance of losing all writes since a replica became stale.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcceptedLoss {
-    /// The copy that the volume goes on from.
+    /// The replica from which the volume continues.
     pub copy: CopyId,
-    /// The epoch in which this was said. In any other it means nothing.
+    /// The epoch in which the loss was accepted. The decision is ignored in any other.
     pub epoch: u64,
 }
 
-/// The record.
+/// The replication state recorded by the replicas' nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReplicatedVolumeStatus {
-    /// How often a node has taken the volume.
+    /// Number of times that a node has become the primary.
     pub epoch: u64,
-    /// The copy whose node has it now.
+    /// The primary replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writer: Option<CopyId>,
-    /// The writer has fenced its predecessor, and may write.
+    /// The primary has fenced its predecessor and may write.
     pub open: bool,
-    /// It has the volume for pods, not only to bring copies up to date.
+    /// The primary serves pods, rather than only resynchronizing replicas.
     pub serving: bool,
-    /// See [`ReplicatedVolume::in_sync`], which leaves out those that no longer count.
+    /// See [`ReplicatedVolume::in_sync`], which omits replicas that are no longer usable.
     pub in_sync: BTreeSet<CopyId>,
-    /// How large the volume is; 0 until a copy is in sync.
+    /// Actual size; 0 until a replica is in sync.
     pub bytes: u64,
-    /// Those of which something is known.
+    /// The replicas that have a recorded status.
     pub copies: Vec<CopyStatus>,
 }
 
-/// How one copy stands.
+/// The status of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CopyStatus {
-    /// Its number.
     pub id: CopyId,
-    /// How its file stands; none until its node has looked.
+    /// State of the replica's file; `None` until its node's first reconcile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub phase: Option<AllotmentPhase>,
-    /// How large a volume its file holds.
+    /// The volume size that the replica's file can hold.
     pub bytes: u64,
-    /// What fails on its node; empty if nothing does.
+    /// The error on the replica's node, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// A pod of its node waits for it to be in sync.
+    /// A pod on the replica's node is waiting for it to be in sync.
     pub wanted: bool,
-    /// The boot of its node in which it was last offered.
+    /// The node's boot in which the replica was last exported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot: String,
-    /// Where the writer reaches it.
+    /// The export through which the primary reaches the replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offer: Option<CopyOffer>,
-    /// How far it is with the snapshot that is ordered of it.
+    /// Progress of the snapshot requested from this replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<CopySnapshot>,
-    /// It has been in sync, and no loss was accepted since: it lacks only what is marked as changed.
+    /// The replica has been in sync and no loss was accepted since, so it lacks only the blocks marked dirty.
     pub was_in_sync: bool,
-    /// What it lacks; all empty while it is in sync.
+    /// Replication lag; empty while in sync.
     pub lag: CopyLag,
 }
 
-/// A copy's file on the network.
+/// The network export of a replica's file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyOffer {
     /// Never used twice.
     pub name: String,
-    /// The address of its node in the pods' network.
+    /// The node's address in the pod network.
     pub address: String,
 }
 
-/// How far a snapshot is.
+/// The progress of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopySnapshot {
-    /// As in the order.
+    /// The name from the snapshot request.
     pub name: String,
-    /// How far.
     pub phase: SnapshotPhase,
-    /// Why it has failed.
+    /// The cause of a failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// See [`CopySnapshot`].
+/// The phase of a [`CopySnapshot`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotPhase {
-    /// The writer has let go of the copy, which is being copied.
+    /// The primary has detached the replica, which is being copied.
     Detached,
-    /// The Allotment has its file.
+    /// The target Allotment's file exists.
     Taken,
-    /// It is not tried again under this order.
+    /// The snapshot failed and is not retried for this request.
     Failed,
 }
 
-/// What a copy lacks.
+/// The replication lag of a replica.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyLag {
-    /// When it was last in sync, by the clock of who said that it is not.
+    /// When the replica was last in sync, by the clock of the node that marked it stale.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// How much is to be copied to it, as a writer last said.
+    /// Bytes left to resynchronize, as last reported by a primary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// The writer brings it up to date.
+    /// The primary is resynchronizing the replica.
     pub joining: bool,
-    /// That was begun and not ended: it has old and new blocks, and is no state that the volume ever had.
+    /// A resync started but did not finish. The replica mixes old and new blocks and matches no past state of the volume.
     pub mixed: bool,
 }
 
 impl Eq for CopyLag {}
 
-/// Of a copy whose node has said nothing.
+/// The status of a replica whose node has not reported yet.
 static UNSAID: CopyStatus = CopyStatus {
     id: 0,
     phase: None,
@@ -248,13 +241,13 @@ static UNSAID: CopyStatus = CopyStatus {
 };
 
 impl ReplicatedVolumeStatus {
-    /// How a copy stands; all empty if nothing is known of it.
+    /// A replica's status, or an empty one if none is recorded.
     #[must_use]
     pub fn copy(&self, id: CopyId) -> &CopyStatus {
         self.copies.iter().find(|it| it.id == id).unwrap_or(&UNSAID)
     }
 
-    /// The same, to be changed.
+    /// A replica's mutable status, inserted if missing.
     pub fn copy_mut(&mut self, id: CopyId) -> &mut CopyStatus {
         let at = self.copies.iter().position(|it| it.id == id).unwrap_or_else(|| {
             self.copies.push(CopyStatus { id, ..CopyStatus::default() });
@@ -265,24 +258,24 @@ impl ReplicatedVolumeStatus {
 }
 
 impl ReplicatedVolumeSpec {
-    /// The copies that count: those that are not to be erased.
+    /// The replicas that are not marked for erasure.
     pub fn members(&self) -> impl Iterator<Item = &CopyOrder> {
         self.copies.iter().filter(|it| !it.erase && !self.erase)
     }
 
-    /// Whether a copy is one of [`Self::members`].
+    /// Whether a replica is one of [`Self::members`].
     #[must_use]
     pub fn is_member(&self, id: CopyId) -> bool {
         self.members().any(|it| it.id == id)
     }
 
-    /// The copy of a node, whether it counts or not.
+    /// The replica on a node, even if it is marked for erasure.
     #[must_use]
     pub fn copy_on(&self, node: &str) -> Option<&CopyOrder> {
         self.copies.iter().find(|it| it.node_name == node)
     }
 
-    /// The copy of a number, whether it counts or not.
+    /// The replica with this ID, even if it is marked for erasure.
     #[must_use]
     pub fn copy(&self, id: CopyId) -> Option<&CopyOrder> {
         self.copies.iter().find(|it| it.id == id)
@@ -290,7 +283,7 @@ impl ReplicatedVolumeSpec {
 }
 
 impl ReplicatedVolume {
-    /// The copies from which the volume can be opened: members that are in sync and have their file.
+    /// The replicas from which the volume can be opened: in-sync members whose file exists.
     pub fn in_sync(&self) -> impl Iterator<Item = &CopyOrder> {
         self.spec.members().filter(|it| {
             self.status.in_sync.contains(&it.id)
@@ -298,7 +291,7 @@ impl ReplicatedVolume {
         })
     }
 
-    /// Whether a copy is one of [`Self::in_sync`].
+    /// Whether a replica is one of [`Self::in_sync`].
     #[must_use]
     pub fn is_in_sync(&self, id: CopyId) -> bool {
         self.in_sync().any(|it| it.id == id)
@@ -320,13 +313,13 @@ impl ReplicatedVolume {
         !is_detached || self.min_in_sync() == 1 || self.in_sync().count() > self.min_in_sync()
     }
 
-    /// The copy whose node has the volume.
+    /// The primary replica.
     #[must_use]
     pub fn writer(&self) -> Option<&CopyOrder> {
         self.spec.copy(self.status.writer?)
     }
 
-    /// Whether the volume may go on from this stale copy.
+    /// Whether the volume may continue from this stale replica.
     #[must_use]
     pub fn is_loss_accepted(&self, id: CopyId) -> bool {
         let copy = self.status.copy(id);
@@ -337,7 +330,7 @@ impl ReplicatedVolume {
             && copy.phase == Some(AllotmentPhase::Ready)
     }
 
-    /// Whether a copy that was just made, of this size, is in sync as it is: nobody has written yet, and it is like the others.
+    /// Whether a new replica of this size is in sync without a resync, because nothing has been written and it matches the others.
     #[must_use]
     pub fn is_founder(&self, id: CopyId, bytes: u64) -> bool {
         self.status.epoch == 0
@@ -347,7 +340,7 @@ impl ReplicatedVolume {
     }
 }
 
-/// Whether a node has a copy of a volume, or has yet to erase one. It sees no other volumes.
+/// Whether a node has a replica of the volume, including one awaiting erasure. A node sees no other volumes.
 #[must_use]
 pub fn has_copy_on(volume: &Value, node: &str) -> bool {
     list_at(volume, &["spec", "copies"]).iter().any(|copy| copy["nodeName"] == node)
@@ -398,12 +391,12 @@ impl Rules for ReplicatedVolumeRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("In-Sync", "How many copies have everything, of how many there should be."),
-            string("Writer", "The node that has it open."),
-            string("Size", "How large it is."),
-            string("Claim", "For which it was made."),
+            string("In-Sync", "Number of in-sync replicas out of the desired number."),
+            string("Writer", "Node of the primary replica."),
+            string("Size", "Actual size."),
+            string("Claim", "PVC for which the volume was created."),
             AGE,
-            string("Nodes", "Who has copies.").wide(),
+            string("Nodes", "Nodes with replicas.").wide(),
         ]
     }
 

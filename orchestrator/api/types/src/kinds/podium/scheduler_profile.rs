@@ -1,8 +1,8 @@
-//! SchedulerProfile, our own kind: `podium.dev/v1`, cluster-scoped. How the cluster's scheduler places the pods that have its name as
-//! their `schedulerName`.
+//! SchedulerProfile (`podium.dev/v1`, cluster-scoped): scheduler settings for the pods whose `schedulerName` is the profile's name (the
+//! counterpart of KubeSchedulerConfiguration).
 //!
-//! Kubernetes has this in a file of its scheduler. Here there are no files, and whichever voter leads has to know it. The fields of an
-//! extender are called as they are there, but for its address, which is that of a webhook.
+//! It is an API object rather than a file, because Podium has no such files and any voter may become the leader. Extender fields have their
+//! Kubernetes names, except that the address is given as for a webhook.
 
 use std::time::Duration;
 
@@ -22,85 +22,81 @@ use crate::{GroupResource, names};
 /// `schedulerprofiles.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "schedulerprofiles");
 
-/// The strategy that fills nodes.
+/// The bin-packing strategy.
 pub const MOST_ALLOCATED: &str = "MostAllocated";
 const LEAST_ALLOCATED: &str = "LeastAllocated";
-/// They are asked one after the other, about each pod.
+/// Extenders are called sequentially for each pod.
 const MOST_EXTENDERS: usize = 8;
 const HEAVIEST: i64 = 100;
-/// As for webhooks.
+/// The same limit as for webhooks.
 const LONGEST_CALL: Duration = Duration::from_secs(30);
 const VERBS: [&str; 3] = ["filterVerb", "prioritizeVerb", "bindVerb"];
 
-/// See the module.
+/// A named scheduler configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SchedulerProfile {
-    /// Standard metadata.
     pub metadata: ObjectMeta,
-    /// How pods are placed.
     pub spec: SchedulerProfileSpec,
 }
 
-/// Which of the nodes that fit is the best, and who else is asked.
+/// Node scoring and extender settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SchedulerProfileSpec {
-    /// [`MOST_ALLOCATED`], or else the emptiest is the best.
+    /// [`MOST_ALLOCATED`]; any other value prefers the least allocated node.
     pub strategy: String,
-    /// Of the parts of a score.
     pub weights: Weights,
-    /// In the order in which they are asked.
+    /// In call order.
     pub extenders: Vec<Extender>,
 }
 
-/// How much each part of a node's score counts; none is negative.
+/// The non-negative weight of each component of a node's score.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Weights {
-    /// That no taint asks the pod to stay away.
+    /// Absence of untolerated PreferNoSchedule taints.
     pub taints: i64,
-    /// What the pod prefers of nodes.
+    /// Preferred node affinity.
     pub node_affinity: i64,
-    /// Which pods it prefers to be near.
+    /// Preferred inter-pod affinity.
     pub pod_affinity: i64,
-    /// That few like it are there.
+    /// Spreading of similar pods.
     pub spread: i64,
-    /// How empty the node is, or how full.
+    /// The node's resource allocation.
     pub resources: i64,
-    /// That it has the pod's images.
+    /// Image locality.
     pub images: i64,
 }
 
-/// Much as in Kubernetes: what the node asks for itself counts most, and the company that a pod wants more than the spreading that it
-/// gets without asking.
+/// Similar to Kubernetes: taints weigh most, and explicit pod affinity outweighs default spreading.
 impl Default for Weights {
     fn default() -> Self {
         Self { taints: 3, node_affinity: 2, pod_affinity: 3, spread: 2, resources: 1, images: 1 }
     }
 }
 
-/// A server that has a say in where pods run.
+/// A scheduler extender.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Extender {
-    /// For messages.
+    /// The name used in messages.
     pub name: String,
-    /// Where it is, as webhooks say it.
+    /// Connection settings, in webhook format.
     pub client_config: Value,
-    /// Where it says which nodes will do; empty if it does not.
+    /// The verb of the filter call, or empty to skip it.
     pub filter_verb: String,
-    /// Where it gives them points; empty if it does not.
+    /// The verb of the scoring call, or empty to skip it.
     pub prioritize_verb: String,
-    /// Where it binds pods; empty if it does not.
+    /// The verb of the bind call, or empty to skip it.
     pub bind_verb: String,
-    /// Of its points.
+    /// The weight of the extender's scores.
     pub weight: i64,
-    /// Whether a filter that fails lets all nodes pass.
+    /// Whether all nodes pass when the filter call fails.
     pub ignorable: bool,
-    /// Whether names of nodes are enough for it.
+    /// Whether the extender receives only node names.
     pub node_cache_capable: bool,
-    /// It is asked about pods that request one of these; about all if there are none.
+    /// The extender is called only for pods that request one of these. Empty means all pods.
     pub managed_resources: Vec<ManagedResource>,
     /// `5s`
     pub http_timeout: String,
@@ -112,12 +108,12 @@ pub struct Extender {
 pub struct ManagedResource {
     /// `example.com/gpu`
     pub name: String,
-    /// Whether only the extender sees to it that a node has enough.
+    /// Whether only the extender checks node capacity for this resource.
     pub ignored_by_scheduler: bool,
 }
 
 impl Extender {
-    /// How long one call may take.
+    /// The timeout of one call.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         timeout(&self.http_timeout).unwrap_or(LONGEST_CALL)
@@ -169,8 +165,8 @@ impl Rules for ProfileRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Strategy", "Whether empty nodes are preferred, or full ones."),
-            string("Extenders", "Who is asked about its pods."),
+            string("Strategy", "Node scoring strategy."),
+            string("Extenders", "Scheduler extenders of the profile."),
             AGE,
         ]
     }
@@ -202,7 +198,7 @@ fn extender(report: &mut Report, path: &Path<'_>, it: &Value, before: &[Value]) 
         report.required(path, &format!("one of {} must be set", VERBS.join(", ")));
     }
     for verb in VERBS.into_iter().filter(|verb| !is_path(text(it, verb))) {
-        report.invalid(&path.child(verb), it[verb].clone(), "must be a part of a path");
+        report.invalid(&path.child(verb), it[verb].clone(), "must be part of a URL path");
     }
     let binds = |it: &Value| !text(it, "bindVerb").is_empty();
     if binds(it) && before.iter().any(binds) {
@@ -238,7 +234,7 @@ mod tests {
     use crate::validation;
 
     #[test]
-    fn what_makes_no_sense_in_an_extender_is_refused_by_its_field() {
+    fn extender_validation_names_the_invalid_field() {
         let good = json!({"name": "a", "clientConfig": {"url": "https://a.example/x"}, "bindVerb": "bind"});
         let refused = |extenders: Value| -> Vec<String> {
             let mut object = json!({"metadata": {"name": "p"}, "spec": {"extenders": extenders}});

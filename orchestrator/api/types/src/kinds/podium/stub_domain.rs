@@ -1,8 +1,8 @@
-//! StubDomain, our own kind: `podium.dev/v1`, cluster-scoped. A domain whose names pods get from name servers of its own.
+//! StubDomain (`podium.dev/v1`, cluster-scoped): a DNS domain whose queries from pods are forwarded to specific nameservers.
 //!
-//! Its name is the domain, so no two say different things of one.
+//! The object's name is the domain, so two objects cannot conflict.
 //!
-//! Deliberately elsewhere: asking them (`podium_dns`).
+//! Forwarding is in `podium_dns`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,13 +18,13 @@ use crate::{GroupResource, names};
 /// `stubdomains.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "stubdomains");
 
-/// Its names are answered by the cluster itself.
+/// The domain that the cluster DNS serves itself.
 const CLUSTER_DOMAIN: &str = "cluster.local";
-/// Each that is dead is watched by every node.
+/// Every node monitors each unresponsive nameserver.
 const NAMESERVERS_MAX: usize = 8;
 const PORT: u16 = 53;
 
-/// Where a StubDomain's names are asked, in order.
+/// A StubDomain's nameservers, in order.
 #[must_use]
 pub fn nameservers(object: &Value) -> Vec<SocketAddr> {
     written(object).filter_map(nameserver).collect()
@@ -47,7 +47,7 @@ impl Rules for StubDomain {
             reasons.push("must have at most 63 characters between two dots".to_owned());
         }
         if format!(".{name}").ends_with(&format!(".{CLUSTER_DOMAIN}")) {
-            reasons.push(format!("the names of {CLUSTER_DOMAIN} are the cluster's own"));
+            reasons.push(format!("{CLUSTER_DOMAIN} is served by the cluster DNS and cannot be forwarded"));
         }
         reasons
     }
@@ -56,7 +56,7 @@ impl Rules for StubDomain {
         let spec = Path::Root.child("spec");
         let path = spec.child("nameservers");
         match written(object).count() {
-            0 => report.required(&path, &format!("who answers for {}", object::name(object))),
+            0 => report.required(&path, &format!("must list at least one nameserver for {}", object::name(object))),
             count if count > NAMESERVERS_MAX => report.too_many(&path, count, NAMESERVERS_MAX),
             _ => {}
         }
@@ -64,7 +64,7 @@ impl Rules for StubDomain {
         for (index, text) in written(object).enumerate() {
             match nameserver(text) {
                 None => {
-                    let detail = "must be the address of one host, with a port or without (192.0.2.1, 192.0.2.1:8600, [2001:db8::1]:53)";
+                    let detail = "must be a unicast IP address with an optional port (192.0.2.1, 192.0.2.1:8600, [2001:db8::1]:53)";
                     report.invalid(&path.index(index), text, detail);
                 }
                 Some(server) if seen.contains(&server) => {
@@ -76,7 +76,7 @@ impl Rules for StubDomain {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Nameservers", "Who is asked, in this order."), AGE]
+        vec![NAME, string("Nameservers", "Nameservers, in query order."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

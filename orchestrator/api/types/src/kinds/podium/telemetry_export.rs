@@ -1,8 +1,8 @@
-//! TelemetryExport, our own kind: `podium.dev/v1`, cluster-scoped. Where logs and traces are sent.
+//! TelemetryExport (`podium.dev/v1`, cluster-scoped): OTLP and syslog destinations for logs and traces.
 //!
-//! There is one, named `cluster`, and every node reads it.
+//! It is a singleton named `cluster`, which every node reads.
 //!
-//! Deliberately elsewhere: the sending (`podium_exporter`).
+//! The exporter is in `podium_exporter`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,10 +20,10 @@ use crate::{GroupResource, names};
 /// `telemetryexports.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "telemetryexports");
 
-/// What the one object is called.
+/// The singleton's name.
 pub const CLUSTER: &str = "cluster";
 
-/// They say what a request is, which the sender knows best.
+/// Headers that describe the request and are set by the exporter.
 const OWN_HEADERS: [&str; 5] =
     ["content-encoding", "content-length", "content-type", "host", "transfer-encoding"];
 
@@ -45,7 +45,7 @@ impl Rules for TelemetryExport {
     }
 
     fn name_reasons(&self, name: &str) -> Vec<String> {
-        let reason = format!("there is one TelemetryExport, and its name is {CLUSTER:?}");
+        let reason = format!("the TelemetryExport is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
@@ -67,8 +67,8 @@ impl Rules for TelemetryExport {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let otlp = string("OTLP", "Who gets logs and traces.");
-        vec![NAME, otlp, string("Syslog", "Who gets logs."), AGE]
+        let otlp = string("OTLP", "OTLP endpoint for logs and traces.");
+        vec![NAME, otlp, string("Syslog", "Syslog endpoint for logs."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -80,7 +80,7 @@ impl Rules for TelemetryExport {
 fn check_otlp(report: &mut Report, path: &Path<'_>, otlp: &Value) {
     check_receiver(report, path, otlp, &["https", "http"]);
     if otlp["logs"] == false && otlp["traces"].is_null() {
-        report.required(path, "logs or traces");
+        report.required(path, "must enable logs or traces");
     }
     let rate = otlp["traces"]["samplingRatePerMillion"].as_i64();
     if let Some(rate) = rate.filter(|rate| !(0..=1_000_000).contains(rate)) {
@@ -92,17 +92,17 @@ fn check_otlp(report: &mut Report, path: &Path<'_>, otlp: &Value) {
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_text = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
         if name.is_empty() || !name.bytes().all(is_word) {
-            report.invalid(&headers, name.as_str(), "a name has letters, digits, '-' and '_'");
+            report.invalid(&headers, name.as_str(), "a header name may contain only letters, digits, '-' and '_'");
         } else if OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-            report.forbidden(&headers.key(name), "is set by the sender");
+            report.forbidden(&headers.key(name), "this header is set by the exporter");
         } else if !value.as_str().unwrap_or_default().bytes().all(is_text) {
-            // It may be a secret, and is not quoted.
+            // The value may be a secret, so it is not quoted.
             report.forbidden(&headers.key(name), "may only have printable ASCII");
         }
     }
 }
 
-/// The first of the `schemes` is the one with TLS.
+/// Validates an endpoint and its CA bundle. The first of `schemes` is the TLS scheme.
 pub(super) fn check_receiver(
     report: &mut Report,
     path: &Path<'_>,
@@ -122,7 +122,7 @@ pub(super) fn check_receiver(
     if endpoint.split("://").next() == schemes.first().copied() {
         check_authorities(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
     } else {
-        report.forbidden(&path.child("caBundle"), "the endpoint is spoken to without TLS");
+        report.forbidden(&path.child("caBundle"), "may only be set when the endpoint uses TLS");
     }
 }
 
@@ -141,7 +141,7 @@ fn check_endpoint(endpoint: &str, schemes: &[&str]) -> Result<(), String> {
         return Err("must name a host".to_owned());
     }
     if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port > 0)) {
-        return Err("its port must be from 1 to 65535".to_owned());
+        return Err("port must be from 1 to 65535".to_owned());
     }
     if !scheme.starts_with("http") && (port.is_none() || !below.is_empty()) {
         return Err("must have a port, and no path".to_owned());
@@ -156,7 +156,7 @@ mod tests {
     use crate::kinds::podium::identity_provider::tests::refused;
 
     #[test]
-    fn an_export_is_refused_by_the_field_that_is_wrong() {
+    fn telemetry_export_validation_names_the_invalid_field() {
         let spec = json!({"otlp": {"endpoint": "http://a.b.svc:4318/otlp"}});
         let refused = |place, value| refused("TelemetryExport", spec.clone(), place, value);
         assert_eq!(refused("syslog.endpoint", json!("tls://[fd00::1]:6514")), [""; 0]);

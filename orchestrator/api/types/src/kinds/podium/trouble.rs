@@ -1,6 +1,6 @@
-//! Trouble, our own kind: `podium.dev/v1`. What is wrong with an object, why, and what to do next.
+//! Trouble (`podium.dev/v1`): the diagnosis of an object, with the cause and the remedy.
 //!
-//! None is stored: they are found when somebody reads them (`podium_diagnostics`). Those of the whole cluster are in `kube-system`.
+//! Troubles are not stored; `podium_diagnostics` computes them on read. Those about cluster-scoped objects are in `kube-system`.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -28,7 +28,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Trouble;
 
 impl Rules for Trouble {
-    /// A kind and the name of an object are longer than a name may be.
+    /// A kind plus an object name can exceed the usual name length limit.
     fn name_reasons(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
@@ -37,11 +37,11 @@ impl Rules for Trouble {
         vec![
             NAME,
             string("Severity", "Critical, Warning, Waiting or Fine."),
-            string("Reason", "The cause in one word."),
-            integer("Affected", "How many pods or machines have it."),
-            string("Since", "For how long it has been so."),
-            string("Cause", "What is wrong, in one sentence."),
-            string("Next", "What to do.").wide(),
+            string("Reason", "Machine-readable cause."),
+            integer("Affected", "Number of affected pods or machines."),
+            string("Since", "Time since the problem began."),
+            string("Cause", "One-sentence description of the problem."),
+            string("Next", "Suggested remedy.").wide(),
         ]
     }
 

@@ -1,4 +1,4 @@
-//! PodDisruptionBudget: how many pods of an application may be taken down at once, when nobody is forced to.
+//! PodDisruptionBudget (PDB): limits the concurrent voluntary disruptions of an application's pods.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -69,9 +69,9 @@ impl Rules for PodDisruptionBudget {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Min Available", "How many pods have to stay available."),
-            string("Max Unavailable", "How many pods may be unavailable."),
-            integer("Allowed Disruptions", "How many pods may be taken down now."),
+            string("Min Available", "Minimum number of available pods."),
+            string("Max Unavailable", "Maximum number of unavailable pods."),
+            integer("Allowed Disruptions", "Number of pod disruptions currently allowed."),
             AGE,
         ]
     }

@@ -1,7 +1,7 @@
-//! ClusterRole: what may be done in the whole cluster, or in any namespace where it is bound.
+//! ClusterRole (RBAC): permissions that apply cluster-wide or in any namespace where the role is bound.
 //!
-//! One with an `aggregationRule` has the rules of others, which it chooses by their labels ([`gather`]). So whoever adds a kind can
-//! say who among `view`, `edit` and `admin` may do what with it.
+//! A role with an `aggregationRule` collects the rules of the roles that match its label selectors ([`gather`]). This lets the author of a
+//! new kind extend `view`, `edit` and `admin`.
 
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1::ClusterRole;
@@ -61,8 +61,8 @@ impl Rules for ClusterRoleRules {
     }
 }
 
-/// The rules that a role has of others, each once: by its selectors, then by the names of `all`, which come in their order. `None`
-/// for a role that has its own.
+/// Computes an aggregated role's deduplicated rules, ordered by selector and then by role name. `all` must be sorted by name. Returns
+/// `None` for a role without aggregation.
 pub fn gather<'a>(
     role: &ClusterRole,
     all: impl Iterator<Item = &'a ClusterRole> + Clone,
@@ -83,7 +83,7 @@ pub fn gather<'a>(
 }
 
 fn chooses(selector: &Selector, role: &ClusterRole) -> bool {
-    // One that cannot be read chooses nothing; validation has refused it.
+    // An invalid selector matches nothing. Validation rejects it anyway.
     let Ok(selector) = LabelSelector::from_object(&json!(selector)) else { return false };
     let labels = role.metadata.labels.as_ref();
     selector.matches_labels(|label| labels?.get(label).map(String::as_str))
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aggregated_role_has_each_rule_of_others_once() {
+    fn aggregated_role_contains_each_matching_rule_once() {
         let pods = json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]});
         let jobs = json!({"verbs": ["get"], "apiGroups": ["batch"], "resources": ["jobs"]});
         let all_paths = json!({"verbs": ["*"], "nonResourceURLs": ["*"]});

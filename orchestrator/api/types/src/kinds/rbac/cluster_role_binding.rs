@@ -1,4 +1,4 @@
-//! ClusterRoleBinding: who may do what a ClusterRole allows, in the whole cluster.
+//! ClusterRoleBinding (RBAC): grants a ClusterRole to subjects cluster-wide.
 
 use super::role_binding::Binding;
 use crate::GroupResource;

@@ -1,4 +1,4 @@
-//! Role: what may be done in one namespace. Whom it is for, bindings say.
+//! Role (RBAC): permissions within one namespace, granted through bindings.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -39,7 +39,7 @@ impl Rules for Role {
 }
 
 pub(super) fn columns() -> Vec<Column> {
-    vec![NAME, Column::new("date", "Created At", "When the object was made.")]
+    vec![NAME, Column::new("date", "Created At", "Creation time.")]
 }
 
 pub(super) fn cells(object: &Value) -> Vec<Value> {

@@ -1,4 +1,4 @@
-//! RoleBinding: who may do what a role allows, in one namespace.
+//! RoleBinding (RBAC): grants a role to subjects within one namespace.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition::new(RESOURCE, "RoleBinding", Binding { roles: &["ClusterRole", "Role"] })
 }
 
-/// What the values of both kinds of bindings mean.
+/// Defaulting and validation for RoleBinding and ClusterRoleBinding.
 pub(super) struct Binding {
     /// The kinds of roles that can be bound.
     pub(super) roles: &'static [&'static str],
@@ -74,11 +74,11 @@ impl Rules for Binding {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Role", "What may be done."),
+            string("Role", "Granted role."),
             AGE,
-            string("Users", "Users who may.").wide(),
-            string("Groups", "Groups whose members may.").wide(),
-            string("ServiceAccounts", "ServiceAccounts that may.").wide(),
+            string("Users", "Bound users.").wide(),
+            string("Groups", "Bound groups.").wide(),
+            string("ServiceAccounts", "Bound ServiceAccounts.").wide(),
         ]
     }
 
@@ -125,7 +125,7 @@ impl Binding {
     }
 }
 
-/// Those of one kind, as a table has them: `a, b`, or `namespace/name`.
+/// Formats the subjects of one kind for a table: `a, b` or `namespace/name`.
 fn subjects(binding: &Value, kind: &str) -> String {
     let mut all = String::new();
     for subject in items(binding, "subjects").iter().filter(|subject| text(subject, "kind") == kind)

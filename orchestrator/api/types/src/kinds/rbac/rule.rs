@@ -1,6 +1,7 @@
-//! Rules: what roles allow. How they are checked, how they compare, and what a rule must look like.
+//! RBAC PolicyRule matching, coverage comparison and validation.
 //!
-//! `*` stands for all verbs, groups, resources or paths; `*/scale` for that part of all resources; `/healthz/*` for all below.
+//! `*` matches all verbs, groups, resources or paths. `*/scale` matches that subresource of every resource, and `/healthz/*` matches every
+//! path with that prefix.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +12,22 @@ use crate::validation::{Path, Report, items};
 
 const ALL: &str = "*";
 
-/// What somebody wants to do to objects.
+/// The attributes of a resource request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResourceAccess<'a> {
-    /// `get`
+    /// For example `get`.
     pub verb: &'a str,
-    /// Of the resource; empty for core.
+    /// The API group; empty for core.
     pub group: &'a str,
-    /// `pods`
+    /// For example `pods`.
     pub resource: &'a str,
-    /// `log`; empty for the objects themselves.
+    /// For example `log`; empty for the main resource.
     pub subresource: &'a str,
-    /// The one object that is meant; empty for collections.
+    /// The object's name; empty for collection requests.
     pub name: &'a str,
 }
 
-/// Whether a rule allows it.
+/// Whether a rule allows a resource request.
 #[must_use]
 pub fn allows(rule: &PolicyRule, deed: ResourceAccess<'_>) -> bool {
     let resource = |of: &String| {
@@ -45,14 +46,14 @@ pub fn allows(rule: &PolicyRule, deed: ResourceAccess<'_>) -> bool {
         && (names.is_empty() || has(names, deed.name))
 }
 
-/// Whether a rule allows it on a path that is not a resource's.
+/// Whether a rule allows a non-resource request.
 #[must_use]
 pub fn allows_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
     has_or_all(&rule.verbs, verb)
         && listed(&rule.non_resource_urls).iter().any(|of| includes_path(of, path))
 }
 
-/// What the wanted rules allow and those that are held do not, in few rules.
+/// Returns the permissions in `wanted` that `held` does not cover, compacted into few rules.
 #[must_use]
 pub fn missing(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let atoms = wanted.iter().flat_map(atoms);
@@ -88,14 +89,14 @@ pub fn print(rule: &PolicyRule) -> String {
     format!("{{{}}}", parts.join(", "))
 }
 
-/// Texts as Go writes a list of them: `["a" "b"]`.
+/// Formats a string list as Go does: `["a" "b"]`.
 #[must_use]
 pub fn quoted(texts: &[String]) -> String {
     let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
     format!("[{}]", texts.join(" "))
 }
 
-/// What a rule names in one of its parts.
+/// Returns an optional list of a rule as a slice.
 #[must_use]
 pub fn listed(part: &Option<Vec<String>>) -> &[String] {
     part.as_deref().unwrap_or_default()
@@ -113,7 +114,7 @@ fn includes_path(of: &str, path: &str) -> bool {
     of == path || of.ends_with(ALL) && path.starts_with(of.trim_end_matches(ALL))
 }
 
-/// At most so much memory takes [`missing`] for this rule: it is the product of its lists.
+/// An upper bound on the memory that [`missing`] needs for this rule, which grows with the product of its list lengths.
 #[must_use]
 pub fn bytes_to_compare(rule: &PolicyRule) -> usize {
     let parts = [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
@@ -125,7 +126,7 @@ pub fn bytes_to_compare(rule: &PolicyRule) -> usize {
     atoms.saturating_mul(each)
 }
 
-/// The same rule in pieces of one verb on one thing.
+/// Breaks a rule into atoms, each with one verb and one target.
 fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
     let one = |text: &String| Some(vec![text.clone()]);
     let mut atoms = Vec::new();
@@ -158,7 +159,7 @@ fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
     atoms
 }
 
-/// Whether a rule allows all that an atom does.
+/// Whether a rule allows everything that an atom allows.
 fn covers(rule: &PolicyRule, atom: &PolicyRule) -> bool {
     let covers_all = |of: &Option<Vec<String>>, covers: &dyn Fn(&str) -> bool| {
         listed(of).iter().all(|wanted| covers(wanted))
@@ -179,7 +180,7 @@ fn covers(rule: &PolicyRule, atom: &PolicyRule) -> bool {
         && covers_all(&atom.non_resource_urls, &|url| urls.iter().any(|of| includes_path(of, url)))
 }
 
-/// The rules of a role; those in a namespace are of nothing outside.
+/// Validates a role's rules. A namespaced role cannot have non-resource URLs.
 pub(super) fn validate(report: &mut Report, role: &Value, in_namespace: bool) {
     let list = Path::Root.child("rules");
     for (index, rule) in items(role, "rules").iter().enumerate() {
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_allows_what_it_names_and_no_part_of_it() {
+    fn rule_does_not_allow_unlisted_subresources() {
         let rule = &rules(
             json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "pods/log", "*/scale"]}]),
         )[0];
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_at_the_end_of_a_path_is_all_below() {
+    fn trailing_wildcard_matches_path_prefix() {
         let rule =
             &rules(json!([{"verbs": ["get"], "nonResourceURLs": ["/version", "/apis/*"]}]))[0];
         assert!(allows_path(rule, "get", "/version") && allows_path(rule, "get", "/apis/apps/v1"));
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_told_in_few_rules() {
+    fn missing_permissions_are_compacted() {
         let held = rules(json!([
             {"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]},
             {"verbs": ["*"], "apiGroups": ["apps"], "resources": ["*/scale"]},

@@ -1,4 +1,5 @@
-//! DeviceClass: a name for devices that are alike. The kinds of this group are kept for drivers; no pod can claim a device yet.
+//! DeviceClass (Dynamic Resource Allocation, DRA): a named set of similar devices. The kinds in this group are stored for drivers, but pods
+//! cannot claim devices yet.
 
 use serde_json::Value;
 
@@ -26,7 +27,7 @@ impl Rules for DeviceClass {
     }
 }
 
-/// Each of the selectors of a class or a request has an expression.
+/// Requires a CEL expression in each selector of a class or a request.
 pub(super) fn selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
     for (index, selector) in items(owner, "selectors").iter().enumerate() {
         if text(&selector["cel"], "expression").is_empty() {

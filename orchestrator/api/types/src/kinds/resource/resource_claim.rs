@@ -1,4 +1,4 @@
-//! ResourceClaim: a request for devices.
+//! ResourceClaim (Dynamic Resource Allocation): a request for devices.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ impl Rules for ResourceClaim {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("State", "Whether it has devices, and whether they are in use."), AGE]
+        vec![NAME, string("State", "Allocation and reservation state."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -96,13 +96,13 @@ fn choice(report: &mut Report, path: &Path<'_>, choice: &Value) {
     report.one_of(&path.child("allocationMode"), &choice["allocationMode"], &["All", "ExactCount"]);
     report.positive(&path.child("count"), &choice["count"]);
     selectors(report, path, choice);
-    // Only namespaces that an administrator has marked may ask for it, and nothing looks for that mark.
+    // Admin access is limited to namespaces labelled by an administrator, and that check is not implemented.
     if choice["adminAccess"] == true {
         report.not_yet(&path.child("adminAccess"));
     }
 }
 
-/// Each item of a list has a name of its own.
+/// Requires a unique name on each list item.
 pub(super) fn named(report: &mut Report, list: &Path<'_>, all: &[Value]) {
     let mut seen = BTreeSet::new();
     for (index, item) in all.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! ResourceClaimTemplate: the claim that each of many pods is to have.
+//! ResourceClaimTemplate (Dynamic Resource Allocation): a template for per-pod ResourceClaims.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! ResourceSlice: devices that a driver has found.
+//! ResourceSlice (Dynamic Resource Allocation): the devices that a driver publishes.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::{GroupResource, names};
 /// `resourceslices.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceslices");
 
-/// The ways to say where the devices can be reached.
+/// The alternative fields that select the nodes with access to the devices.
 const PLACES: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -49,9 +49,9 @@ impl Rules for ResourceSlice {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Node", "The node that has the devices, if one has."),
-            string("Driver", "Who has found them."),
-            string("Pool", "What they are a part of."),
+            string("Node", "Node that provides the devices, if any."),
+            string("Driver", "Driver that publishes the devices."),
+            string("Pool", "Pool that the devices belong to."),
             AGE,
         ]
     }

@@ -1,4 +1,4 @@
-//! PriorityClass: a name for how important pods are.
+//! PriorityClass defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::validation::{Path, Report};
 /// `priorityclasses.scheduling.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("scheduling.k8s.io", "priorityclasses");
 
-/// The classes that every cluster has, above all that users may make.
+/// The built-in classes, which rank above all user-defined ones.
 pub const SYSTEM: [(&str, i64); 2] =
     [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 const SYSTEM_PREFIX: &str = "system-";
@@ -59,14 +59,14 @@ impl Rules for PriorityClass {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            integer("Value", "How important its pods are: the higher, the more."),
+            integer("Value", "Pod priority; higher values take precedence."),
             Column::new(
                 "boolean",
                 "Global-Default",
-                "Whether pods that name no class have this one.",
+                "Whether this is the default for pods without a class.",
             ),
             AGE,
-            string("PreemptionPolicy", "Whether its pods take the place of less important ones."),
+            string("PreemptionPolicy", "Whether pods of this class preempt lower-priority pods."),
         ]
     }
 
@@ -81,7 +81,7 @@ impl Rules for PriorityClass {
     }
 }
 
-/// Only the classes that every cluster has may be called like them, and only with their values.
+/// Allows the system prefix only for the built-in classes, with their fixed values.
 fn check_system(object: &Value, value: i64) -> Result<(), String> {
     let name = object::name(object);
     let Some((_, known)) = SYSTEM.iter().find(|(known, _)| *known == name) else {

@@ -1,4 +1,4 @@
-//! CSIDriver: how the cluster is to deal with a driver.
+//! CSIDriver defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -68,12 +68,12 @@ impl Rules for Driver {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            Column::new("boolean", "AttachRequired", "Whether its volumes are attached first."),
-            Column::new("boolean", "PodInfoOnMount", "Whether it is told of the pod."),
-            Column::new("boolean", "StorageCapacity", "Whether it tells how much room it has."),
-            string("TokenRequests", "For whom it gets tokens of the pod."),
-            Column::new("boolean", "RequiresRepublish", "Whether it is asked again and again."),
-            string("Modes", "Whether it serves claims, or volumes within pods."),
+            Column::new("boolean", "AttachRequired", "Whether volumes must be attached before mounting."),
+            Column::new("boolean", "PodInfoOnMount", "Whether the driver receives pod information on mount."),
+            Column::new("boolean", "StorageCapacity", "Whether the driver reports storage capacity."),
+            string("TokenRequests", "Audiences of the pod tokens that the driver receives."),
+            Column::new("boolean", "RequiresRepublish", "Whether volumes are republished periodically."),
+            string("Modes", "Supported lifecycle modes: Persistent or Ephemeral."),
             AGE,
         ]
     }
@@ -97,7 +97,7 @@ impl Rules for Driver {
     }
 }
 
-/// The reasons why a text cannot be the name of a driver (CSI, `GetPluginInfo`).
+/// Validates a CSI driver name (see `GetPluginInfo`).
 pub(crate) fn name_reasons(name: &str) -> Vec<String> {
     let mut reasons = names::dns_subdomain(&name.to_lowercase());
     if name.len() > names::LABEL_BYTES {

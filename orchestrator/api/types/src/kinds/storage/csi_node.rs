@@ -1,4 +1,4 @@
-//! CSINode: the drivers that a node has, and what they call it.
+//! CSINode: the CSI drivers installed on a node, and the node's ID in each.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -16,7 +16,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csinod
 
 const MERGE: &[MergeMarker] =
     &[("CSINodeSpec", "drivers", by("name")), ("CSINodeStatus", "storageHealth", by("name"))];
-/// CSI, `NodeGetInfo`.
+/// The limit in CSI's `NodeGetInfo`.
 const NODE_ID_BYTES_MAX: usize = 256;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -51,7 +51,7 @@ impl Rules for Drivers {
             if drivers.iter().take(index).any(|other| is_same(&other)) {
                 report.duplicate(&path.child("name"), text(driver, "name"));
             }
-            // Attachments were made under this id.
+            // Existing attachments use this ID.
             if let Some(before) = before.iter().find(is_same) {
                 report.immutable(&path.child("nodeID"), &driver["nodeID"], &before["nodeID"]);
             }
@@ -59,7 +59,7 @@ impl Rules for Drivers {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, integer("Drivers", "How many it has."), AGE]
+        vec![NAME, integer("Drivers", "Number of drivers on the node."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -1,4 +1,4 @@
-//! CSIStorageCapacity: how much room a driver has left for a class, on some nodes.
+//! CSIStorageCapacity: a CSI driver's free capacity for a StorageClass in one topology segment.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -40,8 +40,8 @@ impl Rules for Capacity {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("StorageClassName", "For what it is."),
-            string("Capacity", "How much is left."),
+            string("StorageClassName", "StorageClass to which the capacity applies."),
+            string("Capacity", "Available capacity."),
         ]
     }
 

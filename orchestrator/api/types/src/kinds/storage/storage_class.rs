@@ -1,4 +1,4 @@
-//! StorageClass: a sort of volumes, and who makes them.
+//! StorageClass defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::{GroupResource, names, storage};
 /// `storageclasses.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "storageclasses");
 
-/// Kubernetes' limits for what a driver is given.
+/// Kubernetes' limits on driver parameters.
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_BYTES_MAX: usize = 256 << 10;
 
@@ -57,10 +57,10 @@ impl Rules for StorageClass {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Provisioner", "Who makes its volumes."),
-            string("ReclaimPolicy", "What becomes of them when their claims are gone."),
-            string("VolumeBindingMode", "Whether a claim waits for its first pod."),
-            Column::new("boolean", "AllowVolumeExpansion", "Whether claims may grow."),
+            string("Provisioner", "Provisioner that creates the volumes."),
+            string("ReclaimPolicy", "Action taken when a volume is released from its claim."),
+            string("VolumeBindingMode", "Whether binding waits for the claim's first pod."),
+            Column::new("boolean", "AllowVolumeExpansion", "Whether claims can be expanded."),
             AGE,
         ]
     }
@@ -78,7 +78,7 @@ impl Rules for StorageClass {
     }
 }
 
-/// What a class of either kind gives to its driver.
+/// Validates the driver parameters of a StorageClass or a VolumeAttributesClass.
 pub(super) fn parameters(report: &mut Report, class: &Value) {
     let path = Path::Root.child("parameters");
     let all = || entries(class, "parameters");

@@ -1,4 +1,4 @@
-//! VolumeAttachment: the wish that a driver brings a volume to a node, and whether it has.
+//! VolumeAttachment: a request for a CSI driver to attach a volume to a node, and its result.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -53,10 +53,10 @@ impl Rules for Attachment {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Attacher", "The driver."),
-            string("PV", "The volume."),
-            string("Node", "Where it is wanted."),
-            Column::new("boolean", "Attached", "Whether it is there."),
+            string("Attacher", "CSI driver that attaches the volume."),
+            string("PV", "PersistentVolume to attach."),
+            string("Node", "Node to which the volume is attached."),
+            Column::new("boolean", "Attached", "Whether the volume is attached."),
             AGE,
         ]
     }

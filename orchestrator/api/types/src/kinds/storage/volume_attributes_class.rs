@@ -1,4 +1,4 @@
-//! VolumeAttributesClass: what a driver can change of a volume that is in use, such as its speed.
+//! VolumeAttributesClass: volume parameters, such as throughput, that a CSI driver can modify while the volume is in use.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -42,7 +42,7 @@ impl Rules for AttributesClass {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("DriverName", "Who understands its parameters."), AGE]
+        vec![NAME, string("DriverName", "CSI driver that interprets the parameters."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -1,4 +1,4 @@
-//! Where the reader is in an object, and what it has found on the way.
+//! Decoder state: the current field path and the errors found so far.
 
 use std::fmt;
 
@@ -7,18 +7,18 @@ use serde_json::{Map, Value};
 use super::super::tree::{FieldType, Tree};
 use super::{DecodeError, Decoded, FieldValidation};
 
-/// More complaints than this about one object are not collected.
+/// Maximum number of unknown or duplicate fields reported per object.
 const MAXIMUM_COMPLAINTS: usize = 100;
 
-/// A step on the way from the root to a value.
+/// One segment of a field path.
 pub(super) enum Step<'t> {
-    /// Into a field of an object with known fields, of the type of that name.
+    /// A struct field, as the type name and the field name.
     Field(&'t str, &'t str),
     Key(String),
     Index(usize),
 }
 
-/// Where the reader is, and what it has found.
+/// The decoder's current path and collected errors.
 pub(super) struct Context<'t> {
     pub(super) tree: &'t Tree,
     pub(super) path: Vec<Step<'t>>,
@@ -68,7 +68,7 @@ impl<'t> Context<'t> {
         self.complain_of(what, &path);
     }
 
-    /// The same of a field whose whole path is known.
+    /// Records an unknown or duplicate field by its full path.
     pub(super) fn complain_of(&mut self, what: &str, path: &dyn fmt::Display) {
         if self.complaints.len() == MAXIMUM_COMPLAINTS {
             return;
@@ -79,7 +79,7 @@ impl<'t> Context<'t> {
         }
     }
 
-    /// Notes, unless one was noted before, that something else stands here than may.
+    /// Records a type mismatch, unless an error is already recorded.
     pub(super) fn mismatch(&mut self, found: &str, shape: &FieldType) {
         if self.type_error.is_some() {
             return;
@@ -101,7 +101,7 @@ impl<'t> Context<'t> {
         });
     }
 
-    /// Notes that a text cannot be read as what it should be.
+    /// Records that a string cannot be parsed as its field's type.
     pub(super) fn unreadable(&mut self, reason: &str) {
         if self.type_error.is_none() {
             self.type_error = Some(format!("{reason} (in field {})", quote(&self.location())));
@@ -116,7 +116,7 @@ fn push_name(path: &mut String, name: &str) {
     path.push_str(name);
 }
 
-/// A text in double quotes, as JSON and Go write it.
+/// Quotes a string as JSON and Go do.
 pub(super) fn quote(text: &str) -> String {
     Value::from(text).to_string()
 }

@@ -1,6 +1,6 @@
-//! Decoding the objects of custom kinds: read as any JSON, then pruned.
+//! Decoding of custom resources, which are parsed as arbitrary JSON and then pruned.
 //!
-//! Values stay as they are sent, wrong ones too, which validation names. Only metadata is read by the field tree, as that of all kinds.
+//! Values are kept as sent, and validation reports the invalid ones. Only metadata is decoded through the field tree, as for all kinds.
 
 use std::fmt;
 
@@ -36,7 +36,7 @@ pub(super) fn check(
     finish(node, object, Context::new(Tree::built_in()), validation)
 }
 
-/// Drops what the schema does not know, and tells nobody. The value's own metadata is left alone.
+/// Silently prunes unknown fields, except in the value's own metadata.
 pub(crate) fn prune(node: &Node, value: &mut Value) {
     cut(node, value, &Path::Root, false, &mut Context::new(Tree::built_in()));
 }
@@ -55,7 +55,7 @@ fn finish(
     context.finish(Some(object), validation)
 }
 
-/// `kept`: whether this is an item of a list that keeps what is unknown.
+/// `kept` is whether the value is an item of a list that preserves unknown fields.
 fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mut Context<'_>) {
     let kept = kept || node.preserves;
     match value {
@@ -99,7 +99,7 @@ fn metadata(object: &mut Map<String, Value>, path: &Path<'_>, context: &mut Cont
     object.extend(read.ok().flatten().map(|metadata| (name, metadata)));
 }
 
-/// Any JSON, of which fields that come twice are told.
+/// Deserializes arbitrary JSON and reports duplicate fields.
 struct Any<'a, 't> {
     path: &'a Path<'a>,
     context: &'a mut Context<'t>,

@@ -31,7 +31,7 @@ fn unknown_and_duplicate_fields_are_named_with_their_paths() {
 }
 
 #[test]
-fn without_strictness_unknown_fields_are_dropped_and_reported() {
+fn non_strict_decoding_drops_and_reports_unknown_fields() {
     let body = br#"{"spec":{"replicas":2,"foo":{"bar":[1,2]}}}"#;
     let warned = decode(&of("Deployment").kind, body, FieldValidation::Warn).expect("decoded");
     assert_eq!(warned.object, json!({"spec": {"replicas": 2}}));
@@ -41,7 +41,7 @@ fn without_strictness_unknown_fields_are_dropped_and_reported() {
 }
 
 #[test]
-fn wrong_types_are_named_in_the_words_of_kubernetes() {
+fn type_errors_match_kubernetes_wording() {
     let cases = [
         (
             of("Deployment"),
@@ -102,7 +102,7 @@ fn wrong_types_are_named_in_the_words_of_kubernetes() {
 }
 
 #[test]
-fn a_wrong_type_is_reported_before_unknown_fields_and_only_the_first() {
+fn first_type_error_takes_precedence_over_unknown_fields() {
     let body = r#"{"foo":1,"spec":{"replicas":"3","paused":3}}"#;
     assert_eq!(
         strict(of("Deployment"), body).unwrap_err(),
@@ -111,7 +111,7 @@ fn a_wrong_type_is_reported_before_unknown_fields_and_only_the_first() {
 }
 
 #[test]
-fn nulls_go_and_quantities_and_times_become_canonical() {
+fn decoding_drops_nulls_and_canonicalizes_quantities_and_times() {
     let body = r#"{"metadata":{"creationTimestamp":null,"labels":{"a":null}},"spec":{"containers":[{"name":"a","resources":{"limits":{"cpu":1,"memory":"1024Mi"},"requests":{"cpu":0.5}}}],"nodeName":null},
         "status":{"startTime":"2026-11-21T12:00:00.5+02:00"}}"#;
     assert_eq!(
@@ -125,7 +125,7 @@ fn nulls_go_and_quantities_and_times_become_canonical() {
 }
 
 #[test]
-fn fields_of_any_shape_are_kept_as_they_are() {
+fn untyped_fields_are_preserved() {
     let body = r#"{"metadata":{"managedFields":[{"manager":"m","fieldsV1":{"f:spec":{".":{},"x":[null,1]}}}]}}"#;
     assert_eq!(
         strict(of("Pod"), body).expect("decoded"),
@@ -134,7 +134,7 @@ fn fields_of_any_shape_are_kept_as_they_are() {
 }
 
 #[test]
-fn text_that_is_not_json_says_where() {
+fn json_syntax_error_reports_its_position() {
     let error = strict(of("Pod"), r#"{"spec":"#).unwrap_err();
     assert!(
         error.starts_with(
@@ -189,7 +189,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_decoded_decodes_to_itself(value in json_value(), kind in prop::sample::select(kinds::served())) {
+    fn decoding_is_idempotent(value in json_value(), kind in prop::sample::select(kinds::served())) {
         if let Ok(once) = check(&kind.kind, value, FieldValidation::Ignore) {
             let bytes = crate::canonical::encode_value(&once.object);
             let twice = decode(&kind.kind, &bytes, FieldValidation::Strict).expect("nothing unknown is left");

@@ -10,7 +10,7 @@ use crate::resource::of;
 use crate::schema::{FieldValidation, check};
 use sample::sample;
 
-/// All that clients may send in protobuf.
+/// All kinds that clients can send as protobuf.
 fn all() -> Vec<Kind> {
     let travelling = [
         Kind::built_in("authentication.k8s.io", "v1", "TokenRequest"),
@@ -24,7 +24,7 @@ fn all() -> Vec<Kind> {
 }
 
 #[test]
-fn only_our_own_kinds_and_metrics_have_no_protobuf() {
+fn only_podium_and_metrics_kinds_lack_protobuf() {
     for resource in kinds::served() {
         let kind = &resource.kind;
         let has_none = matches!(&*kind.group, "podium.dev" | "metrics.k8s.io");
@@ -36,7 +36,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn random_objects_of_every_kind_come_back_from_protobuf(seed: u64) {
+    fn random_objects_of_every_kind_round_trip_through_protobuf(seed: u64) {
         for kind in all() {
             let (object, body) = sample(&kind, seed);
             prop_assert_eq!(read_protobuf(&kind, &body), Ok(object.clone()), "{}", kind.name);
@@ -59,7 +59,7 @@ fn body(message_of_object: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn zeros_that_nobody_has_set_are_left_out() {
+fn protobuf_zero_values_of_unset_fields_are_omitted() {
     // replicas: 0, paused: false, minReadySeconds: 0
     let spec = [1 << 3, 0, 7 << 3, 0, 5 << 3, 0];
     let object = read_protobuf(&of("Deployment").kind, &body(&message(&[(2, &spec)])));
@@ -67,8 +67,8 @@ fn zeros_that_nobody_has_set_are_left_out() {
 }
 
 #[test]
-fn unknown_fields_are_found_by_the_check_unless_they_are_empty() {
-    // Number 15 is 1, and number 16 is 0.
+fn unknown_protobuf_fields_are_reported_unless_empty() {
+    // Field 15 is 1, and field 16 is 0.
     let metadata = [message(&[(1, b"a")]), vec![15 << 3, 1, 0x80, 1, 0]].concat();
     let kind = &of("ConfigMap").kind;
     let object = read_protobuf(kind, &body(&message(&[(1, &metadata)]))).expect("a message");
@@ -78,7 +78,7 @@ fn unknown_fields_are_found_by_the_check_unless_they_are_empty() {
 }
 
 #[test]
-fn what_cannot_be_read_is_named() {
+fn protobuf_errors_name_the_problem() {
     let kind = &of("Deployment").kind;
     let error = |body: &[u8]| read_protobuf(kind, body).expect_err("no message").to_string();
     assert!(error(b"{}").contains("does not begin with"));
@@ -96,14 +96,14 @@ fn what_cannot_be_read_is_named() {
 }
 
 #[test]
-fn of_another_kind_only_its_name_is_read() {
+fn body_of_another_kind_yields_only_type_meta() {
     let pod = read_protobuf(&of("ConfigMap").kind, &sample(&of("Pod").kind, 1).1);
     assert_eq!(pod, Ok(json!({"apiVersion": "v1", "kind": "Pod"})));
 }
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_reader_panic(
+    fn protobuf_decoder_never_panics(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         kind in prop::sample::select(kinds::served()),
     ) {
@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_objects_make_neither_the_reader_nor_the_check_panic(
+    fn corrupted_protobuf_never_panics_decoder_or_check(
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         kind in prop::sample::select(all()),
         seed: u64,

@@ -1,7 +1,7 @@
-//! Validation of a value by its schema, in the words of Kubernetes.
+//! OpenAPI schema validation of custom resources, with Kubernetes' error messages.
 //!
-//! What is as it was is not looked at (KEP-4008, "ratcheting"): an object that was stored before its schema became stricter can still be
-//! changed elsewhere. What a value was is known by the names of fields and the keys of lists; items of other lists have no past.
+//! Unchanged values are skipped (validation ratcheting, KEP-4008), so an object stored under a looser schema can still be updated
+//! elsewhere. Old values are correlated by field name and list key. Items of lists without keys have no old value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +11,18 @@ use super::constraints::{Constraint, INTEGER_OR_STRING, SizeKind};
 use super::{Node, WEIGHT_MAX_BYTES, decoded_size, number};
 use crate::validation::{Path, Report, metadata};
 
-/// More causes than this are not told of one object.
+/// Maximum number of errors reported per object.
 const CAUSES_MAX: usize = 100;
-/// A step is a keyword at a value, or a letter before a pattern: a few for each byte of the largest body.
+/// Work limit, which allows a few steps per byte of the largest body. A step is one keyword applied to a value, or one character matched
+/// against a pattern.
 const STEPS_MAX: usize = 10_000_000;
-/// JSON is read down to 128 levels, and an object has to fit into lists, reviews and its own `managedFields`.
+/// The JSON parser allows 128 levels, and an object must also fit inside lists, reviews and its own `managedFields`.
 const DEPTH_MAX: usize = 100;
-/// Messages show no more of a text.
+/// Maximum characters of a string quoted in an error.
 const SHOWN_LETTERS: usize = 512;
 
 impl Node {
-    /// Reports what speaks against a value, in the place of `old`.
+    /// Validates a value. `old` is its previous value in an update.
     pub(crate) fn validate(
         &self,
         report: &mut Report,
@@ -37,7 +38,7 @@ impl Node {
     }
 }
 
-/// Reports an object that could not be read again, or only with too much memory. Gives whether it is none such.
+/// Reports an object that is too deep to parse again or would need too much memory. Returns whether it is within the limits.
 pub(crate) fn is_bounded(report: &mut Report, object: &Value) -> bool {
     let (bytes, depth) = decoded_size::of_value(object);
     if bytes > WEIGHT_MAX_BYTES {
@@ -53,12 +54,12 @@ struct Check<'r> {
     report: &'r mut Report,
     steps: usize,
     faults: usize,
-    /// Whether it only asks if an alternative fits, and tells nobody why not.
+    /// Whether an alternative is only being tested, without reporting errors.
     is_trial: bool,
 }
 
 impl Check<'_> {
-    /// Counts steps; gives whether to go on.
+    /// Charges `steps` to the work limit and returns whether to continue.
     fn spend(&mut self, steps: usize) -> bool {
         self.steps = self.steps.saturating_add(steps);
         let is_settled = self.is_trial && self.faults > 0;
@@ -158,7 +159,7 @@ impl Check<'_> {
         }
     }
 
-    /// A list that had items twice before may keep having them.
+    /// A list that already had duplicates may keep them.
     fn unique(&mut self, keys: &[Box<str>], path: &Path<'_>, items: &[Value], old: Option<&Value>) {
         let twice = |items: &[Value]| -> Vec<usize> {
             let mut seen = BTreeSet::new();
@@ -224,7 +225,7 @@ impl Check<'_> {
             }
             Constraint::Pattern(pattern) => {
                 let regex = pattern.compiled().ok();
-                // A large expression is in many states at once.
+                // A large pattern can have many NFA states active at once.
                 let states = 1 + regex.map_or(0, |regex| regex.memory_usage() >> 16);
                 if self.spend(text.len().saturating_mul(states))
                     && !regex.is_some_and(|regex| regex.is_match(text))
@@ -281,7 +282,7 @@ impl Check<'_> {
 
     fn logic(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
         let mut fits = |node: &&Node| self.fits(node, path, value);
-        // What is wrong, and the schemas that say more of it.
+        // The error, and the subschemas that provide details.
         let (what, telling): (String, &[Node]) = match demand {
             Constraint::AllOf(all) if !all.iter().all(|node| fits(&node)) => {
                 ("must validate all the schemas (allOf)".to_owned(), all)
@@ -318,7 +319,7 @@ impl Check<'_> {
     }
 }
 
-/// The object itself has no path; Kubernetes calls it so.
+/// Substitutes Kubernetes' placeholder for the root's empty path.
 fn named<'a>(path: &'a Path<'a>) -> &'a Path<'a> {
     if matches!(path, Path::Root) { &Path::Child(&Path::Root, "<nil>") } else { path }
 }
@@ -351,7 +352,7 @@ fn is_of(node: &Node, wanted: &str, value: &Value) -> bool {
     }
 }
 
-/// What tells an item from the others of its list.
+/// The key that identifies an item within its list.
 fn identity(keys: &[Box<str>], item: &Value) -> Value {
     if keys.is_empty() || !item.is_object() {
         return item.clone();
@@ -363,7 +364,7 @@ fn is_multiple(value: &Value, factor: f64) -> bool {
     if let (Some(value), Some(factor @ 1..)) = (value.as_i64(), number(factor).as_i64()) {
         return value.checked_rem(factor) == Some(0);
     }
-    // Tenths are not exact.
+    // Decimal fractions are inexact in floating point.
     let times = value.as_f64().unwrap_or_default() / factor;
     factor > 0.0 && (times - times.round()).abs() <= 1e-9 * times.abs()
 }

@@ -1,4 +1,4 @@
-//! What a schema asks of a value.
+//! The value constraints (validation keywords) of a CRD schema.
 
 use std::sync::Arc;
 
@@ -11,26 +11,26 @@ use crate::validation::{items, text};
 
 /// The types of OpenAPI.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// As messages call it.
+/// The name of the int-or-string type in error messages.
 pub(super) const INTEGER_OR_STRING: &str = "integer,string";
 
-/// One keyword. It says nothing of values of another type than its own.
+/// One validation keyword. It ignores values of other types.
 #[derive(Debug)]
 pub(super) enum Constraint {
     Enum(Box<[Value]>),
     Format(Box<str>, FormatCheck),
     Pattern(Arc<Pattern>),
     Int32,
-    /// With whether the bound itself is outside.
+    /// The flag marks an exclusive bound.
     Minimum(f64, bool),
     Maximum(f64, bool),
     MultipleOf(f64),
     AtLeast(SizeKind, usize),
     AtMost(SizeKind, usize),
     Required(Box<[Box<str>]>),
-    /// No fields but those that are named.
+    /// Additional properties are forbidden.
     Closed,
-    /// No two items are the same in these fields; without any, as a whole.
+    /// Items must be unique by these key fields, or by their entire value if there are none.
     Unique(Box<[Box<str>]>),
     AllOf(Box<[Node]>),
     AnyOf(Box<[Node]>),
@@ -38,7 +38,7 @@ pub(super) enum Constraint {
     Not(Box<Node>),
 }
 
-/// What there can be too much of.
+/// The quantity that a minimum or maximum count applies to.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SizeKind {
     Length,
@@ -57,7 +57,7 @@ impl SizeKind {
     }
 }
 
-/// The type that a schema asks for, if it does.
+/// The type that a schema requires, if any.
 pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
     if schema[INT_OR_STRING] == true {
         return Some(INTEGER_OR_STRING);
@@ -65,7 +65,7 @@ pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
     TYPES.into_iter().find(|name| schema["type"] == *name)
 }
 
-/// All else.
+/// Compiles all constraints other than the type.
 pub(super) fn of(schema: &Value, patterns: &mut Patterns) -> Box<[Constraint]> {
     let words = schema.as_object().into_iter().flatten();
     words.filter_map(|(word, value)| demand(schema, word, value, patterns)).collect()

@@ -1,11 +1,12 @@
-//! Defaults: what is absent, or null and may not be, gets its default; and so does what is in that.
+//! Defaulting of custom resources. Absent values and non-nullable nulls get their schema default, recursively.
 
 use serde_json::Value;
 
 use super::{Node, WEIGHT_MAX_BYTES, decoded_size};
 
 impl Node {
-    /// A large default in each item of a long list would take all memory: this ends where validation refuses the object for its weight.
+    /// A large default in each item of a long list could exhaust memory, so defaulting stops at the size where validation rejects the
+    /// object.
     pub(crate) fn set_defaults(&self, value: &mut Value) {
         self.fill(value, &mut 0);
     }
@@ -45,7 +46,7 @@ impl Node {
         }
     }
 
-    /// The default, for a place that weighs so much.
+    /// Clones the default if the size budget allows, and charges its size plus `place_bytes`.
     fn draw(&self, place_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
         let default = self.default.as_deref().filter(|_| *added_bytes <= WEIGHT_MAX_BYTES)?;
         *added_bytes += place_bytes + decoded_size::of_value(default).0;

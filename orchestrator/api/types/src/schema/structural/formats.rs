@@ -1,4 +1,4 @@
-//! The formats of texts that Kubernetes checks. Any other format is only a word in the documents.
+//! Validators for the OpenAPI string formats that Kubernetes checks. Other formats are documentation only.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,10 +8,10 @@ use jiff::civil::Date;
 
 use crate::names;
 
-/// Whether a text has the format.
+/// A predicate that checks a string's format.
 pub(super) type FormatCheck = fn(&str) -> bool;
 
-/// The test of a format; dashes in its name say nothing.
+/// Looks up a format's validator. Dashes in the name are ignored.
 pub(super) fn test_of(format: &str) -> Option<FormatCheck> {
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| fits(text, &"x".repeat(24)),
@@ -46,7 +46,7 @@ pub(super) fn test_of(format: &str) -> Option<FormatCheck> {
     })
 }
 
-/// Whether a text looks like this: `9` is a digit, `x` one of sixteen, `v` the variant of a UUID.
+/// Matches a string against a template: `9` is a decimal digit, `x` a hex digit and `v` a UUID variant digit.
 fn fits(text: &str, form: &str) -> bool {
     let fits = |(byte, form): (u8, u8)| match form {
         b'9' => byte.is_ascii_digit(),
@@ -74,7 +74,7 @@ fn uuid(text: &str, middle: &str) -> bool {
     forms.iter().fold(rest, |rest, form| Some(&text[text.len() - group(rest, form)?..])) == Some("")
 }
 
-/// Kubernetes still takes zeros in front of the numbers of an IPv4 address here.
+/// Parses an IP address. Kubernetes still accepts leading zeros in IPv4 octets here.
 fn address(text: &str) -> Option<IpAddr> {
     if text.contains(':') {
         return text.parse().ok();
@@ -121,7 +121,7 @@ fn email(text: &str) -> bool {
     (is_quoted || is_dotted(who)) && is_dotted(host)
 }
 
-/// What can stand in a request: it has a scheme, or is a path from the root.
+/// Validates a request URI, which has a scheme or is an absolute path.
 fn uri(text: &str) -> bool {
     let is_scheme = |scheme: &str| {
         scheme.starts_with(|it: char| it.is_ascii_alphabetic())
@@ -159,7 +159,7 @@ fn date_time(text: &str) -> bool {
         && ["Z", "z", "+99:99", "-99:99"].iter().any(|form| fits(zone, form))
 }
 
-/// `1h30m` or `22 seconds`: it is enough that some number has a unit of time behind it.
+/// Accepts any string in which some number is followed by a time unit, such as `1h30m` or `22 seconds`.
 fn duration(text: &str) -> bool {
     const SHORT: [&str; 11] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h", "hr", "d", "w"];
     const LONG: [&str; 9] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "wk", "week"];
@@ -180,7 +180,7 @@ fn rgb_color(text: &str) -> bool {
     inner.split(',').count() == 3 && inner.split(',').all(is_part)
 }
 
-/// The digits of a number that people write in groups; an `X` at the end is ten.
+/// Extracts the digits of a number with group separators. A trailing `X` is ten.
 fn digits(text: &str) -> Vec<u32> {
     let letters = text.chars().filter(|it| !matches!(it, ' ' | '-'));
     let digit = |it: char| {
@@ -217,7 +217,7 @@ mod tests {
 
     use super::test_of;
 
-    /// A format, texts that have it, and texts that do not; `|` is between them.
+    /// A format with its valid and invalid strings, separated by `|`.
     const CASES: [(&str, &str, &str); 21] = [
         ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901"),
         ("byte", "YQ==|", "YQ|ä"),
@@ -251,7 +251,7 @@ mod tests {
     ];
 
     #[test]
-    fn formats_take_their_texts_and_no_others() {
+    fn formats_accept_only_valid_strings() {
         for (format, good, bad) in CASES {
             let test = test_of(format).expect("a format");
             good.split('|').for_each(|text| assert!(test(text), "{text:?} is a {format}"));
@@ -262,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_a_test_panic(text in "[0-9aäXTZ:./%@ -]{0,40}") {
+        fn format_validators_never_panic(text in "[0-9aäXTZ:./%@ -]{0,40}") {
             for (format, ..) in CASES {
                 test_of(format).expect("a format")(&text);
             }

@@ -1,4 +1,4 @@
-//! The regular expressions of `pattern`, which are written for Go ([`crate::re2`]).
+//! Compilation of the Go-syntax regular expressions in a CRD schema's `pattern` ([`crate::re2`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -7,17 +7,17 @@ use regex_automata::meta::Regex;
 
 use crate::re2::translate;
 
-/// Of one expression: enough for `\pL{1,253}`, which people write and is large.
+/// Size limit per compiled pattern. It allows `\pL{1,253}`, which is large but occurs in practice.
 const BYTES_MAX: usize = 8 << 20;
 
-/// One expression, compiled when a text has to match it.
+/// A pattern that is compiled on first use.
 #[derive(Debug)]
 pub(crate) struct Pattern {
     pub(super) text: Box<str>,
     compiled: OnceLock<Result<Regex, String>>,
 }
 
-/// The expressions of a schema, each once: most come many times.
+/// The deduplicated patterns of a schema. Most occur many times.
 #[derive(Debug, Default)]
 pub(crate) struct Patterns(BTreeMap<String, Arc<Pattern>>);
 
@@ -33,18 +33,18 @@ impl Pattern {
         self.compiled.get().is_some()
     }
 
-    /// The expression, or why it is none.
+    /// The compiled pattern or its compile error.
     pub(crate) fn compiled(&self) -> Result<&Regex, &str> {
         self.compiled.get_or_init(|| compile(&self.text)).as_ref().map_err(String::as_str)
     }
 }
 
-/// Texts are short, and expressions are many: only the engine that needs least memory is built.
+/// Inputs are short and patterns are numerous, so only the engine that uses the least memory is built.
 fn compile(text: &str) -> Result<Regex, String> {
     let config = Regex::config().nfa_size_limit(Some(BYTES_MAX)).auto_prefilter(false);
     let config = config.dfa(false).hybrid(false).onepass(false).backtrack(false);
     Regex::builder().configure(config).build(&translate(text)?).map_err(|error| {
-        // The last line says what is wrong; those before show the translation.
+        // The last line has the error. Earlier lines show the translated pattern.
         let why = error.syntax_error().map(ToString::to_string);
         let why =
             why.as_deref().and_then(|why| why.lines().last()).unwrap_or("expression too large");
@@ -59,7 +59,7 @@ mod tests {
     use super::compile;
 
     #[test]
-    fn expressions_mean_what_they_mean_in_go() {
+    fn patterns_match_as_in_go() {
         for (pattern, matches, does_not) in [
             (r"b", "abc", "ac"),
             (r"^\d+$", "42", "٤٢"),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_and_what_is_huge_is_refused() {
+    fn invalid_and_oversized_patterns_are_rejected() {
         for pattern in ["(", "[a", r"(a)\1", "(?=a)", "a{1001}", "[z-a]", "a\\", r"\y"] {
             assert!(compile(pattern).is_err(), "{pattern}");
         }
@@ -90,7 +90,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(text in r"[\\\[\]{}()^:,xpQE017aä-]{0,16}") {
+        fn pattern_compilation_never_panics(text in r"[\\\[\]{}()^:,xpQE017aä-]{0,16}") {
             let _ = compile(&text);
         }
     }

@@ -13,7 +13,7 @@ fn matches(selector: &str, labels: &[(&str, &str)]) -> bool {
 }
 
 #[test]
-fn each_operator_selects_what_it_says() {
+fn label_selector_operators_match_expected_labels() {
     let labels = [("app", "web"), ("tier", ""), ("n", "5")];
     for selector in [
         "",
@@ -54,7 +54,7 @@ fn each_operator_selects_what_it_says() {
 }
 
 #[test]
-fn malformed_selectors_are_refused() {
+fn malformed_selectors_are_rejected() {
     for selector in [
         "a=b=c",
         "a in b",
@@ -89,7 +89,7 @@ fn malformed_selectors_are_refused() {
 }
 
 #[test]
-fn selectors_in_objects_tell_absent_from_empty() {
+fn null_selector_matches_nothing_and_empty_matches_all() {
     let object = json!({"metadata": {"labels": {"app": "web"}}});
     assert!(!LabelSelector::from_object(&json!(null)).expect("a selector").matches(&object));
     assert!(LabelSelector::from_object(&json!({})).expect("a selector").matches(&object));
@@ -121,13 +121,13 @@ fn requirement() -> impl Strategy<Value = Requirement> {
 
 proptest! {
     #[test]
-    fn printing_and_parsing_gives_the_selector_back(requirements in prop::collection::vec(requirement(), 0..5)) {
+    fn label_selector_round_trips_through_text(requirements in prop::collection::vec(requirement(), 0..5)) {
         let selector = LabelSelector::all(requirements);
         prop_assert_eq!(LabelSelector::parse(&selector.to_string()), Ok(selector));
     }
 
     #[test]
-    fn in_and_notin_are_opposites_and_all_means_each(
+    fn notin_negates_in_and_requirements_are_anded(
         requirements in prop::collection::vec(requirement(), 0..4),
         labels in prop::collection::btree_map("[a-d]", "[a-z0-9]{0,2}", 0..4),
         values in prop::collection::btree_set("[a-z]{0,2}", 1..4),

@@ -1,4 +1,4 @@
-//! Golden lines: what is wrong with an object by itself.
+//! Golden tests of validation errors on create.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{container, deployment, pod, refused, service};
 use crate::resource::of;
 
 #[test]
-fn names_of_sysctls_are_checked() {
+fn sysctl_names_are_validated() {
     let sysctls: Vec<Value> = ["foo-", "kernel.shmmax", "bar..", "net/core/some_max-conn"]
         .map(|name| json!({"name": name, "value": "1"}))
         .into();
@@ -26,7 +26,7 @@ fn names_of_sysctls_are_checked() {
 }
 
 #[test]
-fn no_endpoint_is_what_only_a_node_may_reach() {
+fn endpoints_reject_node_local_addresses() {
     let meta = json!({"name": "e", "namespace": "n"});
     for (address, why) in [
         ("127.0.0.1", "may not be in the loopback range (127.0.0.0/8, ::1/128)"),
@@ -47,7 +47,7 @@ fn no_endpoint_is_what_only_a_node_may_reach() {
 }
 
 #[test]
-fn an_ip_address_is_called_as_everybody_writes_it() {
+fn ip_address_name_must_be_canonical() {
     let named = |name: &str| {
         let parent = json!({"resource": "services", "name": "s"});
         refused(of("IPAddress"), json!({"metadata": {"name": name}, "spec": {"parentRef": parent}}))
@@ -61,7 +61,7 @@ fn an_ip_address_is_called_as_everybody_writes_it() {
 }
 
 #[test]
-fn pods_that_cannot_run_are_refused() {
+fn invalid_pods_are_rejected() {
     let cases = [
         (pod(json!({})), "spec.containers: Required value"),
         (
@@ -124,7 +124,7 @@ fn pods_that_cannot_run_are_refused() {
 }
 
 #[test]
-fn wrong_probes_variables_policies_and_volumes_are_refused() {
+fn invalid_probes_env_policies_and_volumes_are_rejected() {
     let cases = [
         (
             container(json!({"livenessProbe": {}})),
@@ -181,7 +181,7 @@ fn wrong_probes_variables_policies_and_volumes_are_refused() {
 }
 
 #[test]
-fn what_podium_does_not_do_yet_is_refused_by_name() {
+fn unsupported_features_are_rejected_by_field_name() {
     let with = |field: &str, value: Value| {
         pod(json!({"containers": [{"name": "c", "image": "i"}], field: value}))
     };
@@ -222,7 +222,7 @@ fn selinux_and_windows_options_are_accepted() {
 }
 
 #[test]
-fn workloads_that_could_never_work_are_refused() {
+fn invalid_workloads_are_rejected() {
     let cases = [
         (deployment(json!({"selector": null})), "spec.selector: Required value"),
         (
@@ -270,7 +270,7 @@ fn workloads_that_could_never_work_are_refused() {
 }
 
 #[test]
-fn services_that_make_no_sense_are_refused() {
+fn invalid_services_are_rejected() {
     let cases = [
         (service(json!({"ports": []})), "spec.ports: Required value"),
         (
@@ -312,7 +312,7 @@ fn services_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn upgrades_say_what_is_run_and_there_is_one() {
+fn cluster_upgrade_is_a_singleton_and_requires_version_and_image() {
     let upgrade = |spec: Value| json!({"metadata": {"name": "cluster"}, "spec": spec});
     let digest = format!("sha256:{}", "0a".repeat(32));
     let with = |field: &str, value: Value| {
@@ -327,7 +327,7 @@ fn upgrades_say_what_is_run_and_there_is_one() {
     let cases = [
         (
             upgrade(json!({"image": {"digest": digest}})),
-            "spec.version: Required value: which version shall the machines run?",
+            "spec.version: Required value: must specify the target version",
         ),
         (
             with("version", json!("0.2")),
@@ -335,7 +335,7 @@ fn upgrades_say_what_is_run_and_there_is_one() {
         ),
         (
             with("image", json!({})),
-            "spec.image.digest: Required value: the version alone does not say what is run",
+            "spec.image.digest: Required value: the version alone does not identify the image",
         ),
         (
             with("image", json!({"digest": "sha256:0a"})),
@@ -360,7 +360,7 @@ fn upgrades_say_what_is_run_and_there_is_one() {
         ),
         (
             window(json!({"from": "2:00", "to": "05:00"})),
-            r#"spec.channel.windows[0].from: Invalid value: "2:00": must be a time of the day, (e.g. 02:00)"#,
+            r#"spec.channel.windows[0].from: Invalid value: "2:00": must be a time of day, (e.g. 02:00)"#,
         ),
     ];
     for (object, line) in cases {
@@ -368,6 +368,6 @@ fn upgrades_say_what_is_run_and_there_is_one() {
     }
     let mut another = with("apply", json!(false));
     another["metadata"]["name"] = json!("another");
-    let line = r#"metadata.name: Invalid value: "another": there is one ClusterUpgrade, and its name is "cluster""#;
+    let line = r#"metadata.name: Invalid value: "another": the ClusterUpgrade is a singleton and must be named "cluster""#;
     assert_eq!(refused(of("ClusterUpgrade"), another), [line]);
 }

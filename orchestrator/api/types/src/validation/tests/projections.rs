@@ -1,8 +1,8 @@
-//! Sources of projected volumes that are about certificates.
+//! Validation tests for the clusterTrustBundle and podCertificate projected volume sources.
 
 use super::*;
 
-/// The fields that speak against a source, from it down. The file `taken` is another source's.
+/// Returns a source's invalid fields, relative to the source. Another source already uses the file `taken`.
 fn wrong(kind: &str, source: &Value) -> Vec<String> {
     let other = json!({"configMap": {"name": "c", "items": [{"key": "k", "path": "taken"}]}});
     let mut pod = container(json!({}));
@@ -16,7 +16,7 @@ fn wrong(kind: &str, source: &Value) -> Vec<String> {
 }
 
 #[test]
-fn trust_bundles_are_chosen_by_name_or_by_signer() {
+fn trust_bundle_source_selects_by_name_or_signer() {
     for (source, cause) in [
         (json!({"name": "a.b:c:v1", "path": "p"}), None),
         (json!({"signerName": "a.b/c", "labelSelector": {}, "optional": true, "path": "p"}), None),
@@ -34,7 +34,7 @@ fn trust_bundles_are_chosen_by_name_or_by_signer() {
 }
 
 #[test]
-fn a_pod_certificate_has_a_signer_a_key_that_nodes_can_make_and_a_file() {
+fn pod_certificate_requires_signer_supported_key_type_and_path() {
     for (more, cause) in [
         (json!({"credentialBundlePath": "b", "certificateChainPath": "c"}), None),
         (json!({"maxExpirationSeconds": 7_862_400, "userAnnotations": {"a.b/c": "d"}}), None),

@@ -1,4 +1,4 @@
-//! Rules that stored objects may break.
+//! Tests of validation ratcheting for stored objects.
 
 use serde_json::{Value, json};
 
@@ -43,7 +43,7 @@ fn values_that_a_node_would_ignore_are_rejected() {
 }
 
 #[test]
-fn stored_workload_with_a_refused_field_can_be_updated_and_create_pods() {
+fn stored_workload_with_rejected_field_still_updates_and_creates_pods() {
     let mut pod = with_mount(json!({"bindMountOptions": ["noexec"]}));
     let mut stored = deployment(json!({}));
     stored["spec"]["template"]["spec"] = pod["spec"].clone();

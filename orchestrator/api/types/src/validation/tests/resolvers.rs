@@ -1,4 +1,4 @@
-//! What pods and administrators say about names.
+//! Validation tests for pod DNS settings and StubDomains.
 
 use serde_json::{Value, json};
 
@@ -6,14 +6,14 @@ use super::{pod, refused};
 use crate::kinds::podium::stub_domain;
 use crate::resource::of;
 
-/// The fields that are refused.
+/// Returns the invalid fields.
 fn fields(kind: &str, object: Value) -> Vec<String> {
     let lines = refused(of(kind), object);
     lines.iter().filter_map(|line| Some(line.split_once(": ")?.0.to_owned())).collect()
 }
 
 #[test]
-fn a_pods_resolver_and_name_are_what_a_machine_can_have() {
+fn pod_dns_config_and_hostname_are_validated() {
     let long = vec![vec!["a".repeat(60); 4].join("."); 9];
     for (mut spec, field) in [
         (json!({"dnsConfig": {"searches": [".", "a.b.", "_x.c"]}}), None),
@@ -30,7 +30,7 @@ fn a_pods_resolver_and_name_are_what_a_machine_can_have() {
 }
 
 #[test]
-fn a_stub_domain_is_not_the_clusters_and_has_servers() {
+fn stub_domain_excludes_cluster_domain_and_requires_nameservers() {
     let stub = |name: &str, servers: &[&str]| json!({"metadata": {"name": name}, "spec": {"nameservers": servers}});
     let good = stub("10.in-addr.arpa", &["192.0.2.1", "[2001:db8::1]:8600"]);
     let servers: Vec<String> =

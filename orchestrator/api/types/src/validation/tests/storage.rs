@@ -34,7 +34,7 @@ fn fields(lines: &[String]) -> String {
 }
 
 #[test]
-fn kinds_of_storage_name_the_field_that_is_wrong() {
+fn storage_validation_names_the_invalid_field() {
     let (pv, pvc) = ("PersistentVolume", "PersistentVolumeClaim");
     let (csi, nfs) =
         (json!({"driver": "d.example", "volumeHandle": "h"}), json!({"server": "s", "path": "/"}));
@@ -98,7 +98,7 @@ fn kinds_of_storage_name_the_field_that_is_wrong() {
 }
 
 #[test]
-fn a_claim_names_its_volume_once_and_grows_when_it_is_bound() {
+fn pvc_volume_name_is_set_once_and_expansion_requires_binding() {
     let kind = of("PersistentVolumeClaim");
     let sized = |size: &str| {
         claim(&json!({"volumeName": "v", "resources": {"requests": {"storage": size}}}))
@@ -116,7 +116,7 @@ fn a_claim_names_its_volume_once_and_grows_when_it_is_bound() {
 }
 
 #[test]
-fn devices_and_mounts_of_a_pod_name_its_claims() {
+fn pod_devices_and_mounts_must_reference_its_claims() {
     let mut pod = container(json!({"volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]}));
     for (source, wrong) in [
         (json!({"persistentVolumeClaim": {"claimName": "c"}}), ""),

@@ -1,4 +1,4 @@
-//! Golden lines: what may not become of an object.
+//! Golden tests of validation errors on update.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{container, deployment, pod, refused_update, service};
 use crate::resource::of;
 
 #[test]
-fn what_is_immutable_stays() {
+fn immutable_field_changes_are_rejected() {
     let old = container(json!({}));
     let mut image = old.clone();
     image["spec"]["containers"][0]["image"] = json!("j:2");
@@ -59,7 +59,7 @@ fn what_is_immutable_stays() {
 }
 
 #[test]
-fn what_go_leaves_out_or_adds_is_no_change() {
+fn go_zero_value_differences_are_not_changes() {
     let old = container(json!({
         "args": [], "env": [{"name": "A", "value": ""}], "stdin": false,
         "securityContext": {"runAsUser": 0},
@@ -78,7 +78,7 @@ fn what_go_leaves_out_or_adds_is_no_change() {
 }
 
 #[test]
-fn an_object_that_is_going_gets_no_new_finalizers() {
+fn terminating_object_rejects_new_finalizers() {
     let going = |finalizers: Value| json!({"metadata": {"name": "c", "namespace": "n", "deletionTimestamp": "2026-11-21T10:00:00Z", "finalizers": finalizers}});
     assert_eq!(
         refused_update(of("ConfigMap"), going(json!(["a.b/c", "a.b/d"])), going(json!(["a.b/c"]))),

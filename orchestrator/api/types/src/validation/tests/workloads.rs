@@ -1,4 +1,4 @@
-//! Which field is named when a workload cannot be.
+//! Validation tests for workloads.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ fn fields(lines: &[String]) -> String {
 }
 
 #[test]
-fn what_a_workload_cannot_be_is_named() {
+fn workload_validation_names_the_invalid_field() {
     let rolling = |bounds: Value| deployment(json!({"updateStrategy": {"rollingUpdate": bounds}}));
     let cron = |schedule: &str, zone: &str, spec: Value| {
         pod(
@@ -73,7 +73,7 @@ fn what_a_workload_cannot_be_is_named() {
 }
 
 #[test]
-fn only_a_suspended_job_may_be_sent_elsewhere() {
+fn job_node_selector_is_mutable_only_while_suspended() {
     for (suspend, named) in [(true, ""), (false, "spec.template")] {
         let moved = job(json!({"template": {"spec": {"nodeSelector": {"a": "b"}}}}));
         assert_eq!(

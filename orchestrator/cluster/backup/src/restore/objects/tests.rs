@@ -4,7 +4,7 @@ use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 
 use super::*;
 
-/// The backup has `local` and `mirrored`, both of n1, which go to m7.
+/// Rewrites an object for a backup whose volumes `local` and `mirrored` move from n1 to m7.
 fn moved(resource: GroupResource, name: &str, mut object: Value) -> Vec<Value> {
     let volume = |handle: &str, sort| Volume {
         handle: handle.into(),
@@ -33,7 +33,7 @@ fn moved(resource: GroupResource, name: &str, mut object: Value) -> Vec<Value> {
 }
 
 #[test]
-fn a_pod_that_ran_waits_for_a_node_and_one_that_had_ended_does_not_run_again() {
+fn running_pod_becomes_pending_and_finished_pod_is_kept() {
     let pod = |phase: &str, owner: &str| {
         let owners = json!([{"apiVersion": "apps/v1", "kind": owner, "name": "o", "uid": "u", "controller": true}]);
         let status = json!({"phase": phase, "podIP": "10.244.0.2", "qosClass": "BestEffort"});
@@ -49,7 +49,7 @@ fn a_pod_that_ran_waits_for_a_node_and_one_that_had_ended_does_not_run_again() {
 }
 
 #[test]
-fn a_volume_goes_with_its_bytes_and_is_lost_without_them() {
+fn volume_moves_with_its_data_and_is_lost_without_it() {
     let allotment = |name: &str, status: Value| -> Option<Allotment> {
         let before = json!({"kind": "Allotment", "spec": {"nodeName": "n1"}, "status": status});
         serde_json::from_value(moved(resources::ALLOTMENTS, name, before).pop()?).ok()
@@ -65,7 +65,7 @@ fn a_volume_goes_with_its_bytes_and_is_lost_without_them() {
 }
 
 #[test]
-fn a_replicated_volume_begins_as_a_clone_and_never_empty() {
+fn replicated_volume_is_restored_as_clone_and_never_empty() {
     let record = json!({
         "metadata": {"uid": "abc"},
         "spec": {"replicas": 2, "lastCopy": 3, "copies": [{"id": 2, "nodeName": "n1"}, {"id": 3, "nodeName": "n2"}]},
@@ -84,7 +84,7 @@ fn a_replicated_volume_begins_as_a_clone_and_never_empty() {
 }
 
 #[test]
-fn a_restored_cluster_leaves_the_bucket_alone() {
+fn restored_backup_plan_is_suspended() {
     let plan =
         moved(resources::BACKUP_PLANS, "cluster", json!({"spec": {}, "status": {"writing": true}}));
     assert_eq!((&plan[0]["spec"]["suspend"], &plan[0]["status"]), (&json!(true), &json!({})));

@@ -1,4 +1,4 @@
-//! Large clusters.
+//! Tests of large-cluster mode.
 
 use super::*;
 use crate::Dialer;
@@ -11,7 +11,7 @@ fn crowd(voter: &Node, worker: &Node) -> Option<LargeCluster> {
 }
 
 #[tokio::test]
-async fn in_a_crowd_a_worker_greets_nobody_and_still_reaches_its_voter() {
+async fn large_cluster_worker_sends_no_hellos_but_reaches_voter() {
     let (voter, worker) = (node("n1").await, node("n2").await);
     worker.peers.try_address(voter.address());
     voter.hears(&worker.key).await;
@@ -29,7 +29,7 @@ async fn in_a_crowd_a_worker_greets_nobody_and_still_reaches_its_voter() {
 }
 
 #[tokio::test]
-async fn a_caller_speaks_only_to_the_key_that_it_means() {
+async fn dial_only_client_verifies_server_key() {
     let (voter, own) = (node("n1").await, key());
     let caller = Dialer::new(&own, IpAddr::from([127, 1, 0, 1]), pace()).expect("TLS");
     caller.open(voter.address(), voter.key.public(), Protocol::Trunk).await.expect("it is the one");

@@ -1,11 +1,11 @@
-//! Which token, or which key, gets a machine how far.
+//! Tests of the access granted by each token and key.
 
 use super::*;
 use crate::discover::hear_foreign;
 use crate::operator;
 
 #[tokio::test]
-async fn a_join_token_is_proven_in_the_place_of_the_configs() {
+async fn join_token_is_used_instead_of_config_token() {
     let (voter, new) = (node("n1").await, node("invited-secret").await);
     new.peers.try_address(voter.address());
     new.hears(&voter.key).await;
@@ -16,7 +16,7 @@ async fn a_join_token_is_proven_in_the_place_of_the_configs() {
 }
 
 #[tokio::test]
-async fn a_workers_config_is_not_among_the_first_whatever_it_expects() {
+async fn worker_config_cannot_be_an_initial_member() {
     let voter = node("n1.right").await;
     for (name, is_founder) in [("n2.right", true), ("n3", false), ("n4.wrong", false)] {
         let other = node(name).await;
@@ -36,7 +36,7 @@ async fn a_workers_config_is_not_among_the_first_whatever_it_expects() {
 }
 
 #[tokio::test]
-async fn members_meet_by_their_keys_when_the_token_and_all_addresses_have_changed() {
+async fn members_reconnect_by_key_after_token_and_address_change() {
     let (one, two) = (node("n1").await, started("n2", [8; 16], key(), Echo::default()).await);
     one.echo.nodes.lock().expect("it").push(two.key.public().to_vec());
     two.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
@@ -53,8 +53,8 @@ async fn members_meet_by_their_keys_when_the_token_and_all_addresses_have_change
 }
 
 #[tokio::test]
-async fn a_machine_is_at_an_address_where_its_key_answers() {
-    // Others are expected at one's own port, so a machine asks for itself.
+async fn address_check_requires_matching_key() {
+    // Peers are assumed to use the same port, so the machine probes itself.
     let one = node("n1").await;
     assert!(one.peers.is_at(one.key.public(), IpAddr::from([127, 0, 0, 1])).await);
     assert!(!one.peers.is_at(key().public(), IpAddr::from([127, 0, 0, 1])).await);

@@ -32,7 +32,7 @@ impl NodeCertifier for NoAuthority {
     }
 }
 
-/// A voter with a store, and the way to it, which can be cut.
+/// A voter with a store and a connection that can be broken.
 struct Voter {
     store: EphemeralStore,
     desk: NodeService,
@@ -88,7 +88,7 @@ impl Voter {
     }
 }
 
-/// These vote, each with its number for a key, and nine gets the log without a vote.
+/// Builds a member list with these voters, each keyed by its number, and member 9 as a learner.
 fn members(index: u64, voters: &[u8]) -> MemberList {
     let at = LogPosition { term: 1, index };
     let member = |key: u8| (u64::from(key), ListedMember { key: vec![key], votes: key != 9 });
@@ -121,7 +121,7 @@ fn remote(voter: &Arc<Voter>) -> RemoteClient {
 }
 
 #[tokio::test]
-async fn a_node_reads_and_writes_what_is_its_own() {
+async fn node_reads_and_writes_its_own_objects() {
     let voter = Voter::new();
     voter.put_pod("mine", "n1", "secret");
     let remote = remote(&voter);
@@ -142,7 +142,7 @@ async fn a_node_reads_and_writes_what_is_its_own() {
 }
 
 #[tokio::test]
-async fn a_node_is_refused_what_is_not_its_own() {
+async fn node_is_denied_access_to_other_objects() {
     let voter = Voter::new();
     voter.put_pod("mine", "n1", "seen");
     voter.put_pod("other", "n2", "unseen");
@@ -163,7 +163,7 @@ async fn a_node_is_refused_what_is_not_its_own() {
 }
 
 #[tokio::test]
-async fn a_call_after_a_cut_finds_the_voter_again() {
+async fn call_reconnects_after_partition() {
     let voter = Voter::new();
     voter.put_pod("mine", "n1", "secret");
     let remote = remote(&voter);
@@ -176,7 +176,7 @@ async fn a_call_after_a_cut_finds_the_voter_again() {
 }
 
 #[tokio::test]
-async fn a_mirror_follows_its_share_over_cuts_without_a_gap() {
+async fn watch_cache_has_no_gap_across_reconnects() {
     let voter = Voter::new();
     voter.put(resources::SECRETS, "secret", json!({"kind": "Secret", "apiVersion": "v1"}));
     voter.put_pod("a", "n1", "secret");
@@ -209,7 +209,7 @@ async fn a_mirror_follows_its_share_over_cuts_without_a_gap() {
 }
 
 #[tokio::test]
-async fn an_object_larger_than_a_part_arrives() {
+async fn object_larger_than_one_chunk_is_delivered() {
     let voter = Voter::new();
     let data = "x".repeat(1024 * 1024);
     let secret = json!({"kind": "Secret", "apiVersion": "v1", "data": {"k": data}});
@@ -232,7 +232,7 @@ async fn an_object_larger_than_a_part_arrives() {
 }
 
 #[tokio::test]
-async fn a_node_hears_at_once_who_belongs_to_the_store_and_then_every_change() {
+async fn node_receives_member_list_and_every_change() {
     let voter = Voter::new();
     let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
     let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
@@ -252,7 +252,7 @@ async fn a_node_hears_at_once_who_belongs_to_the_store_and_then_every_change() {
     assert_eq!(timeout(LIMIT, asked).await.expect("in time").expect("an answer"), list);
 }
 
-/// Lanes of a trunk to the voter.
+/// Streams of a multiplexed connection to the voter.
 struct MuxDialer(MuxConnection);
 
 impl MuxDialer {
@@ -279,7 +279,7 @@ impl Dial for MuxDialer {
 }
 
 #[tokio::test]
-async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_whole() {
+async fn multiplexed_worker_gets_trimmed_objects_older_one_full() {
     let voter = Voter::new();
     let ready = json!([{"type": "Ready", "status": "True"}]);
     let status = json!({"images": [{"names": ["web:1"]}], "conditions": ready});
@@ -315,7 +315,7 @@ async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_who
     assert_eq!(RemoteClient::new(lanes).lenders("web:1").await, ["n2"]);
 }
 
-/// A voter whose part the test plays: it gets each call, and the way to answer it.
+/// A scripted voter that hands the test a response channel for each call.
 struct ScriptedVoter(mpsc::UnboundedSender<oneshot::Sender<VoterResponse>>);
 
 impl Dial for ScriptedVoter {
@@ -335,14 +335,14 @@ impl Dial for ScriptedVoter {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_voter_is_busy_makes_one_call_at_a_time_until_none_waits() {
+async fn node_serializes_calls_while_voter_is_busy() {
     let (played, mut calls) = mpsc::unbounded_channel();
     let (remote, key) =
         (RemoteClient::new(Arc::new(ScriptedVoter(played))), ObjectKey::of_namespace("a"));
     let three = || futures::future::try_join_all([0; 3].map(|_| remote.get(&key)));
     let busy =
         || VoterResponse::Refused { code: 429, reason: String::new(), message: BUSY.to_owned() };
-    // The clock is paused: it moves when nothing else does.
+    // The paused clock advances only when all tasks are idle.
     let mut answer_all = async |is_busy: bool| {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let waiting: Vec<_> = std::iter::from_fn(|| calls.try_recv().ok()).collect();

@@ -18,7 +18,7 @@ fn put() -> Put {
 }
 
 #[test]
-fn what_a_node_asks_stays_as_it_is() {
+fn node_request_encoding_is_stable() {
     let json = || b"{}".to_vec();
     check(&WorkerRequest::Follow, b"\x00");
     check(&WorkerRequest::Get { key: key() }, b"\x01\x00\x04pods\x07default\x01a");
@@ -43,7 +43,7 @@ fn what_a_node_asks_stays_as_it_is() {
 }
 
 #[test]
-fn what_a_voter_says_stays_as_it_is() {
+fn voter_response_encoding_is_stable() {
     check(&VoterResponse::Object(Some(vec![7].into())), b"\x00\x01\x01\x07");
     check(&VoterResponse::Done { revision: 300 }, b"\x01\xac\x02");
     let (reason, message) = ("r".to_owned(), "m".to_owned());

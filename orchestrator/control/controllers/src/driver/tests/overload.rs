@@ -1,11 +1,11 @@
-//! More is asked than is done.
+//! Driver tests under overload.
 
 use podium_types::kinds::coordination::lease::BEHIND;
 
 use super::*;
 use crate::leader_lease;
 
-/// Has something to write and to tell about each node, or about those whose name begins with `alive`, which others live on.
+/// A stub controller that writes and emits an Event for each node. The high-priority variant handles nodes named `alive…`.
 #[derive(Default)]
 struct BusyController {
     keeps_alive: bool,
@@ -58,7 +58,7 @@ fn reported(actions: &[Action]) -> Vec<&Step> {
     reports.flatten().collect()
 }
 
-/// With a thousand keys, and the runs of the first of them.
+/// Returns a driver with 1,000 keys, and the runs started so far.
 fn swamped() -> (Driver, Vec<RunId>) {
     let alive = BusyController { keeps_alive: true, breadth: 0 };
     let mut driver =
@@ -70,7 +70,7 @@ fn swamped() -> (Driver, Vec<RunId>) {
 }
 
 #[test]
-fn in_a_long_queue_what_keeps_alive_goes_first_and_then_the_oldest() {
+fn long_queue_runs_urgent_keys_first_then_oldest() {
     let (mut driver, started) = swamped();
     observed(&mut driver, 1_000, node("alive", 3));
     let next = |run: &RunId| {
@@ -82,7 +82,7 @@ fn in_a_long_queue_what_keeps_alive_goes_first_and_then_the_oldest() {
 }
 
 #[test]
-fn who_is_behind_says_so_in_place_of_what_goes_well_and_takes_it_back_unasked() {
+fn overload_is_reported_drops_normal_events_and_clears_itself() {
     let (mut driver, mut started) = swamped();
     let mut finish = |driver: &mut Driver, millis| {
         let run = started.pop()?;
@@ -112,7 +112,7 @@ fn who_is_behind_says_so_in_place_of_what_goes_well_and_takes_it_back_unasked() 
 }
 
 #[test]
-fn a_key_that_goes_through_thousands_is_planned_seldom_however_often_it_is_asked_for() {
+fn key_with_large_scan_is_rate_limited() {
     let broad = BusyController { keeps_alive: false, breadth: 10_000 };
     let mut driver = Driver::new(vec![Box::new(broad)], Cache::new());
     let mut plans = 0;

@@ -1,7 +1,7 @@
-//! The part of a pass that is about pods with extenders; see [`crate::scheduler::extenders`].
+//! Extender handling within a scheduling cycle; see [`crate::scheduler::extenders`].
 //!
-//! Cases that are open come first, then pods that nobody was asked about in the order of their lines, and last those that are tried again:
-//! a pod over which an extender hangs every time does not keep the others from it.
+//! Pods in progress come first, then new pods in queue order, then retries. A pod on which an extender always hangs therefore cannot starve
+//! the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,23 +20,22 @@ use crate::scheduler::pod_group::PodGroup;
 use crate::scheduler::profile::Profile;
 use crate::scheduler::{score, unschedulable};
 
-/// A pod that has come to nothing is asked about again after so long, then after twice as long. No event says when an extender has
-/// changed its mind, so there is a longest.
+/// The initial retry backoff, which doubles each time. It is capped because no event signals that an extender's answer has changed.
 const FIRST_REST: Duration = Duration::from_secs(1);
 const LONGEST_REST: Duration = Duration::from_secs(60);
 
-/// What a pass knows of cases.
+/// The extender bookkeeping of one scheduling cycle.
 #[derive(Default)]
 pub(super) struct ExtenderState<'a> {
     busy: BTreeSet<ExtenderChain>,
-    /// The uids of pods that have one.
+    /// The UIDs of pods with extender state.
     pods: BTreeSet<&'a str>,
-    /// Those that have rested, and until when.
+    /// Pods whose backoff has expired, with the expiry time.
     due: Vec<(Duration, &'a Arc<Pod>, &'a ExtenderPod)>,
 }
 
 impl<'a> SchedulingCycle<'a> {
-    /// Goes on with every case as far as that can be.
+    /// Advances every pod's extender state as far as possible.
     pub(super) fn follow_cases(&mut self) {
         let world = self.candidates.world;
         for (uid, case) in &world.cases.0 {
@@ -49,7 +48,7 @@ impl<'a> SchedulingCycle<'a> {
                     self.docket.pods.insert(uid);
                     self.follow(pod, case);
                 }
-                // However fast pods come and go, a lane has one call under way.
+                // Keep at most one call in flight per extender set, even if its pod is gone.
                 None if matches!(case.stage, Stage::Asking | Stage::Binding) => {
                     self.docket.busy.insert(case.lane.clone());
                 }
@@ -87,14 +86,16 @@ impl<'a> SchedulingCycle<'a> {
                     false,
                 );
             }
-            // This pass sees what the last has written.
+            // This cycle sees the previous one's writes, so the pod was not bound.
             Stage::Placed => self.rest(pod, case),
             Stage::Bound { until } if now < *until => {
                 self.hold(pod, case);
                 self.plan.wake(until.saturating_sub(now));
             }
             Stage::Bound { .. } => {
-                let message = "an extender says that it has bound the pod, and has not".to_owned();
+                let message =
+                    "an extender reported that it has bound the pod, but the pod is still unbound"
+                        .to_owned();
                 self.give_up(pod, case, "SchedulerError", message);
             }
             Stage::Failed(why) => self.give_up(pod, case, "SchedulerError", why.clone()),
@@ -103,7 +104,8 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// The next of a line is asked about, or waits for that; gives whether the line goes on. `None` if it fits nowhere.
+    /// Submits the queue's next pod to its extenders, or leaves it waiting. Returns whether the queue continues, or `None` if no node is
+    /// feasible.
     pub(super) fn take_for_extenders(
         &mut self,
         queue: &mut Queue<'a>,
@@ -114,7 +116,7 @@ impl<'a> SchedulingCycle<'a> {
         }
         let Some(&(_, pod)) = queue.pods.peek() else { return Some(false) };
         if self.docket.busy.contains(lane) {
-            // Room that was made for it is not for those that it was taken from.
+            // Keep capacity freed by preemption from going back to the preempted workloads.
             let nominated = pod.refusal.as_ref().and_then(|it| it.nominated.as_deref());
             let Some(node) = nominated.and_then(|it| self.candidates.find(it)) else {
                 return Some(false);
@@ -127,7 +129,7 @@ impl<'a> SchedulingCycle<'a> {
         Some(true)
     }
 
-    /// Asks about those that have rested the longest, where nobody else is asked about.
+    /// Retries the longest-waiting pods whose extenders are idle.
     pub(super) fn try_again(&mut self) {
         let mut due = std::mem::take(&mut self.docket.due);
         due.sort_by_key(|(until, ..)| *until);
@@ -141,7 +143,7 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// Opens a case, if the pod fits anywhere.
+    /// Starts an extender request if the pod has a feasible node.
     fn ask(&mut self, pod: &'a Arc<Pod>, lane: &ExtenderChain, failures: u32) -> bool {
         let (group, candidates) = (self.group_of(pod), &self.candidates);
         let Some(best) = group.scan(candidates) else { return false };
@@ -156,7 +158,7 @@ impl<'a> SchedulingCycle<'a> {
         true
     }
 
-    /// Places a pod on the best of the nodes that the extenders allow and that it still fits on, or has one of them do that.
+    /// Places a pod on the best node that the extenders allow and that is still feasible, or delegates the binding to an extender.
     fn decide(
         &mut self,
         pod: &'a Arc<Pod>,
@@ -192,7 +194,7 @@ impl<'a> SchedulingCycle<'a> {
         PodGroup::new(&self.candidates, &pod.likeness, &pod.spec)
     }
 
-    /// Puts a question.
+    /// Queues an extender request.
     fn put(&mut self, pod: &'a Pod, case: ExtenderPod, task: ExtenderVerb) {
         let (uid, lane) = (Arc::clone(&pod.metadata.uid), case.lane.clone());
         self.errands().questions.push(ExtenderRequest { pod: (*pod.key).clone(), uid, lane, task });
@@ -200,7 +202,7 @@ impl<'a> SchedulingCycle<'a> {
         self.note(pod, case);
     }
 
-    /// Keeps the lane and a node's room for a pod.
+    /// Marks the extender set busy and reserves node capacity for the pod.
     fn hold(&mut self, pod: &'a Pod, case: &ExtenderPod) {
         self.docket.busy.insert(case.lane.clone());
         if let Some(node) = self.candidates.find(&case.node) {
@@ -236,7 +238,7 @@ impl<'a> SchedulingCycle<'a> {
         self.errands().cases.push((Arc::clone(&pod.metadata.uid), Some(case)));
     }
 
-    /// The next pass takes it for a new pod.
+    /// Drops the pod's extender state, so that the next cycle starts over.
     fn forget(&mut self, pod: &Pod) {
         self.errands().cases.push((Arc::clone(&pod.metadata.uid), None));
         self.plan.wake(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! Where a claim that waits for its first pod can get a volume: the free ones, and the room that its provisioner has left.
+//! Volume options for a WaitForFirstConsumer PVC: available PVs and the provisioner's CSIStorageCapacity.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use crate::cache::Cache;
 use crate::storage::{Capacity, Claim, Class, Driver, IndexKey, Volume};
 use crate::volume_drivers;
 
-/// See the module.
+/// The available PVs and storage capacity for one PVC.
 pub(super) struct AvailableStorage<'a> {
     class: &'a Class,
     free: ByLabel<'a, Volume>,
-    /// `None` if the provisioner does not tell.
+    /// `None` if the driver does not publish capacity.
     room: Option<ByLabel<'a, Capacity>>,
-    /// The claims of the class that are being provisioned: what they will take is still told as free.
+    /// PVCs of the class that are being provisioned. Their space is still reported as free.
     asked: Vec<(&'a Claim, &'a Node)>,
 }
 
@@ -38,7 +38,8 @@ impl<'a> AvailableStorage<'a> {
         Self { class, free: ByLabel::new(claim.offers(world).into_iter(), label_of), room, asked }
     }
 
-    /// The smallest free volume that a node reaches; or `None`, if one can be made there. `chosen` is what the pod's other claims get.
+    /// The smallest available PV that the node can access, or `None` if one can be provisioned there. `chosen` holds the decisions for the
+    /// pod's other PVCs.
     pub(super) fn choose(
         &self,
         claim: &Claim,
@@ -83,7 +84,7 @@ impl<'a> AvailableStorage<'a> {
 /// A label and its value.
 type Label<'a> = (&'a String, &'a String);
 
-/// A label that every node has that reaches a volume.
+/// A label shared by all nodes that can access a PV.
 fn label_of(volume: &Volume) -> Option<Label<'_>> {
     let [term] = volume.places.as_slice() else { return None };
     term.match_expressions.iter().flatten().find_map(|it| match it.values.as_deref() {
@@ -92,7 +93,7 @@ fn label_of(volume: &Volume) -> Option<Label<'_>> {
     })
 }
 
-/// Things of which most are for the nodes with one label. There may be some for each of thousands of nodes, and all nodes ask.
+/// Indexes items by the node label that they require, so that thousands of nodes do not each scan every node's items.
 struct ByLabel<'a, T> {
     labelled: BTreeMap<&'a String, BTreeMap<&'a String, Vec<&'a T>>>,
     others: Vec<&'a T>,
@@ -112,7 +113,7 @@ impl<'a, T> ByLabel<'a, T> {
         sorted
     }
 
-    /// All that are for a node, and some that are not.
+    /// A superset of the items that apply to a node.
     fn near(&self, node: &Node) -> impl Iterator<Item = &'a T> {
         let labels = node.metadata.labels.as_ref();
         let labelled =

@@ -1,4 +1,4 @@
-//! What the claim of a replicated volume is told about its copies.
+//! PVC conditions that report the health of a replicated volume.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::pod::rest_of;
 use crate::scheduler::filter;
 use crate::volume_drivers::quantity;
 
-/// The condition of a claim whose volume nobody can open.
+/// Condition type: no node can open the volume.
 pub(in crate::volume_drivers) const CLOSED: &str = "VolumeClosed";
-/// That of one whose volume has fewer copies in sync than it should.
+/// Condition type: fewer replicas than desired are in sync.
 pub(in crate::volume_drivers) const DEGRADED: &str = "VolumeDegraded";
 
-/// Each time that a volume is opened, its other copies are stale for some seconds. That is no news.
+/// Grace period before reporting: whenever a volume is opened, its other replicas are stale for a few seconds.
 const MOMENT: Duration = Duration::from_secs(30);
 
 fn standing(world: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
@@ -30,17 +30,16 @@ fn is_ready(world: &Cache, node: &str) -> bool {
     world.node(node).is_some_and(|it| filter::ready(it))
 }
 
-/// Why nobody can open a volume, if that is so.
+/// The reason why no node can open the volume, if so.
 pub(in crate::volume_drivers) fn closed(
     world: &Cache,
     volume: &ReplicatedVolume,
 ) -> Option<String> {
-    (standing(world, volume) == VolumeHealth::Closed).then(|| {
-        format!("no machine that is there has all that was written: {}", lacking(world, volume))
-    })
+    (standing(world, volume) == VolumeHealth::Closed)
+        .then(|| format!("no available machine has an up-to-date copy: {}", lacking(world, volume)))
 }
 
-/// What a volume lacks, if that has lasted. `plan` wakes when it will have.
+/// Describes a degradation that has outlasted the grace period. Otherwise requeues `plan` for the end of that period.
 pub(in crate::volume_drivers) fn degraded(
     world: &Cache,
     volume: &ReplicatedVolume,
@@ -68,7 +67,7 @@ pub(in crate::volume_drivers) fn degraded(
     Some(format!("{in_sync} of {wanted} copies are in sync{effect}: {}", lacking(world, volume)))
 }
 
-/// Why a volume cannot be ordered to have so many bytes. Such an order is never taken back.
+/// The reason why a volume cannot be expanded to `bytes`. An expansion request cannot be withdrawn.
 pub(in crate::volume_drivers) fn without_room(
     world: &Cache,
     volume: &ReplicatedVolume,
@@ -76,27 +75,33 @@ pub(in crate::volume_drivers) fn without_room(
 ) -> Option<String> {
     let more = bytes.saturating_sub(volume.spec.bytes);
     let short = living(world, volume).find(|it| room(world, &it.node_name, &it.disk) < more)?;
-    Some(format!("on {}: there is no room for {} more", short.node_name, quantity(more)))
+    Some(format!("on {}: not enough free space to grow by {}", short.node_name, quantity(more)))
 }
 
-/// Each copy that is of no use now, and why.
+/// Describes each unusable replica.
 fn lacking(world: &Cache, volume: &ReplicatedVolume) -> String {
     let about = |copy: &CopyOrder| {
         let (node, message) = (&copy.node_name, &volume.status.copy(copy.id).message);
         let is = match CopyStanding::of(volume, copy) {
-            CopyStanding::InSync if !is_ready(world, node) => "is in sync, and its machine is away",
-            _ if !is_ready(world, node) => "is stale, and its machine is away",
+            CopyStanding::InSync if !is_ready(world, node) => {
+                "is in sync, but its machine is not Ready"
+            }
+            _ if !is_ready(world, node) => "is stale, and its machine is not Ready",
             CopyStanding::InSync | CopyStanding::Erasing => return None,
             CopyStanding::Lost => "is lost",
             _ if !message.is_empty() => {
-                return Some(format!("the copy on {node} fails ({message})"));
+                return Some(format!("the copy on {node} is failing ({message})"));
             }
             CopyStanding::Syncing => "is catching up",
             CopyStanding::Stale => "is stale",
-            CopyStanding::New | CopyStanding::Refused => "is being made",
+            CopyStanding::New | CopyStanding::Refused => "is being created",
         };
         Some(format!("the copy on {node} {is}"))
     };
     let all: Vec<String> = volume.spec.members().filter_map(about).collect();
-    if all.is_empty() { "no machine has taken another yet".to_owned() } else { all.join("; ") }
+    if all.is_empty() {
+        "no replacement copy has been placed yet".to_owned()
+    } else {
+        all.join("; ")
+    }
 }

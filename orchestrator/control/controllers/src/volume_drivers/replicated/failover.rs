@@ -1,8 +1,8 @@
-//! Takes pods off a lost node without its word, if all their claims are replicated and can be opened elsewhere.
+//! Replicated volume failover: force-deletes pods on a lost node if all their PVCs are replicated and can be opened elsewhere.
 //!
-//! Any other pod with a claim stays until its node or an administrator says that it has ended, since it may still be writing. These
-//! cannot: who opens a volume next fences the old writer first. And a node that is only cut off has killed them by the time that it is
-//! [given up](crate::node_health::Timings::given_up), so their names are free.
+//! Any other pod with a PVC stays until its node or an administrator confirms termination, since it may still be writing. These pods cannot
+//! be: the next node to open a volume first fences the old primary. A node that is merely partitioned has killed them by the time it is
+//! [given up](crate::node_health::Timings::given_up), so their names can be reused.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
@@ -18,7 +18,6 @@ use crate::storage::claims_of;
 
 const COMPONENT: &str = "replica-rescuer";
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FailoverController;
 
@@ -54,7 +53,7 @@ impl Controller for FailoverController {
         if !is_given_up(world, &key.name) {
             return plan;
         }
-        // One that is not ending tolerates the loss.
+        // A pod that is not terminating tolerates the node's loss.
         let ending =
             world.pods_on(&key.name).filter(|pod| pod.terminating() && !pod.is_shut_down());
         for pod in ending.filter(|pod| can_go_on_elsewhere(world, pod)) {
@@ -72,7 +71,7 @@ impl Controller for FailoverController {
     }
 }
 
-/// Whether a node has been dead for so long that its replicated volumes are taken from it.
+/// Whether a node has been dead long enough for its replicated volumes to fail over.
 pub(crate) fn is_given_up(world: &Cache, node: &str) -> bool {
     world.judgement(node).is_some_and(|it| it.given_up)
 }

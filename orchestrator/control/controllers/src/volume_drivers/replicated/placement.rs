@@ -1,7 +1,7 @@
-//! Which machine gets a copy, and which copy goes when there are too many: one order of merit for both.
+//! Volume replica placement: one ranking chooses both where to add a replica and which surplus replica to remove.
 //!
-//! A zone without another copy comes first; then a machine on which the volume's pods could run; then one that has the other volumes of
-//! those pods, since a pod needs all of them in one place; then the one with the fewest copies.
+//! In order of preference: a zone without another replica; a machine on which the volume's pods can run; one with those pods' other
+//! volumes, since a pod needs them co-located; the fewest replicas.
 
 use std::cmp::Reverse;
 
@@ -15,13 +15,13 @@ use crate::scheduler::filter;
 use crate::storage::{Claim, Class};
 use crate::volume_drivers::{bytes, capacity, volumes_of};
 
-/// Copies that one machine fills at a time, and that are filled from it: more would leave its pods no disk and no network.
+/// Maximum concurrent rebuilds to or from one machine. More would starve its pods of disk and network bandwidth.
 const AT_ONCE: usize = 2;
 
-/// What one volume wants of the machines of its copies.
+/// The placement requirements of one volume.
 pub(super) struct PlacementConstraints<'a> {
     world: &'a Cache,
-    /// It may have been deleted.
+    /// `None` if the StorageClass has been deleted.
     pub(super) class: Option<&'a Class>,
     pub(super) disk: &'a str,
     bytes: u64,
@@ -30,7 +30,7 @@ pub(super) struct PlacementConstraints<'a> {
     pub(super) siblings: Vec<&'a ReplicatedVolume>,
 }
 
-/// The greater, the better.
+/// A placement score; higher is better.
 type PlacementScore = (bool, bool, usize, Reverse<usize>);
 
 impl<'a> PlacementConstraints<'a> {
@@ -49,7 +49,7 @@ impl<'a> PlacementConstraints<'a> {
         }
     }
 
-    /// Whether a machine may get a new copy, and has room for it.
+    /// Whether a machine is eligible for a new replica and has space for it.
     pub(super) fn allows(&self, book: &NodeInfo) -> bool {
         let Some(node) = &book.node else { return false };
         let is_cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
@@ -59,7 +59,7 @@ impl<'a> PlacementConstraints<'a> {
             && room(self.world, &book.name, self.disk) >= self.bytes
     }
 
-    /// What a copy on a node is worth beside copies on these others.
+    /// Scores a replica on `node`, given replicas on `others`.
     pub(super) fn merit(&self, node: &str, others: &[&str]) -> PlacementScore {
         let world = self.world;
         let book = world.nodes().named(node);
@@ -74,7 +74,7 @@ impl<'a> PlacementConstraints<'a> {
         (is_apart, suits, self.siblings.iter().filter(has).count(), Reverse(load(world, node)))
     }
 
-    /// The best machine for one more copy beside those on `others`, among those that are `free`.
+    /// The best `free` machine for an additional replica, given replicas on `others`.
     pub(super) fn best(&self, others: &[&str], free: impl Fn(&str) -> bool) -> Option<&'a str> {
         let books = self.world.nodes().all().map(|(_, book)| book);
         let open = books.filter(|book| free(&book.name) && self.allows(book));
@@ -83,7 +83,7 @@ impl<'a> PlacementConstraints<'a> {
     }
 }
 
-/// The copies of a new volume: the first on this node if one is given. The error is for the user.
+/// Places a new volume's replicas, starting with `first` if given. The error is user-facing.
 pub(in crate::volume_drivers) fn first_copies(
     world: &Cache,
     (claim, class): (&Claim, &Class),
@@ -128,12 +128,12 @@ pub(super) fn zone<'a>(world: &'a Cache, node: &str) -> Option<&'a str> {
     world.nodes().named(node)?.label(ZONE)
 }
 
-/// How many copies a node has.
+/// The number of replicas on a node.
 pub(super) fn load(world: &Cache, node: &str) -> usize {
     kept_by(world, node).count()
 }
 
-/// What a machine has said to be left of a disk, or of its roomiest, without what it has been told to take since.
+/// The reported free space of a machine's disk (by default its emptiest), minus allocations requested since.
 pub(super) fn room(world: &Cache, node: &str, disk: &str) -> u64 {
     let said = world.named::<Machine>("", node).and_then(|it| capacity::rooms(it, disk).max());
     let owed = kept_by(world, node).filter_map(|volume| {
@@ -143,7 +143,7 @@ pub(super) fn room(world: &Cache, node: &str, disk: &str) -> u64 {
     said.unwrap_or_default().saturating_sub(owed.fold(0, u64::saturating_add))
 }
 
-/// The copies of a volume that are being filled from nothing, or are about to be.
+/// The replicas whose initial sync is in progress or about to start.
 pub(super) fn filling<'a>(
     world: &'a Cache,
     volume: &'a ReplicatedVolume,
@@ -156,12 +156,12 @@ pub(super) fn filling<'a>(
     })
 }
 
-/// The node that a volume's copies are filled from.
+/// The node that a volume's replicas sync from.
 fn source<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> Option<&'a str> {
     volume.writer().or_else(|| living(world, volume).next()).map(|it| it.node_name.as_str())
 }
 
-/// Whether one more copy of a volume may be filled on a node now.
+/// Whether the concurrency limits allow another rebuild of this volume on a node.
 pub(super) fn may_fill(world: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
     let into = kept_by(world, node).flat_map(|it| filling(world, it));
     let from = source(world, volume).unwrap_or_default();

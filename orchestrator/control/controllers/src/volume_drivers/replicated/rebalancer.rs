@@ -1,8 +1,8 @@
-//! Spreads copies again over zones and machines that have come, or come back.
+//! Volume replica rebalancer: spreads replicas over new or recovered zones and machines.
 //!
-//! One copy of the cluster is moved at a time, and only while no other is being filled. It is moved if its volume is then in more zones;
-//! or in as many, and its machine has at least two copies more than the other. Both only go one way, so it ends. The copy under a pod
-//! stays, and those of a pod with several volumes are moved for zones alone: apart from each other they are of no use to it.
+//! One replica moves at a time cluster-wide, and only while none is being rebuilt. A move must increase the volume's zone count, or
+//! preserve it and leave a machine with at least two more replicas than the target. Both measures are monotonic, so rebalancing terminates.
+//! The replica on a pod's node stays. Replicas of a multi-volume pod move only for zone spread, because the pod needs them co-located.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,12 +21,11 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::pod::rest_of;
 
-/// A machine that has failed once may again: it has to stay ready for so long first.
+/// The time a machine must stay Ready before it receives replicas, since it may fail again.
 const PROBATION: Duration = Duration::from_secs(300);
-/// Of each zone, so many of the machines with the fewest copies are thought of. The very first may have a copy already, or no room.
+/// The number of least-loaded candidates per zone. The first may already have a replica or lack space.
 const EMPTIEST: usize = 4;
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaRebalancer;
 
@@ -63,19 +62,19 @@ impl Controller for ReplicaRebalancer {
     }
 }
 
-/// Whether it has as many copies as it should, all in sync on machines that are there, and no others.
+/// Whether a volume has exactly its desired replicas, all in sync on available machines.
 fn is_at_rest(world: &Cache, volume: &ReplicatedVolume) -> bool {
     let spec = &volume.spec;
     [spec.copies.len(), living(world, volume).count()] == [spec.replicas as usize; 2]
         && spec.made_for.is_empty()
 }
 
-/// Whether one of its copies is about to go, and would be counted though.
+/// Whether a volume has a surplus replica that is about to be removed but would still be counted.
 fn has_surplus(world: &Cache, volume: &ReplicatedVolume) -> bool {
     living(world, volume).count() > volume.spec.replicas as usize
 }
 
-/// The machines that copies may be moved to, the emptiest first, each with how many it has.
+/// The candidate machines with their replica counts, least loaded first.
 fn targets<'a>(world: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a NodeInfo)> {
     let mut zones: BTreeMap<Option<&str>, Vec<(usize, &NodeInfo)>> = BTreeMap::new();
     for (_, book) in world.nodes().all().filter(|(_, book)| book.open) {
@@ -99,7 +98,7 @@ fn on_probation(node: &Node, now: Now) -> Option<Duration> {
     rest_of(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
 }
 
-/// The move that would do a volume good, if one would.
+/// Returns a move that improves the volume's spread, if any.
 fn better<'a>(
     world: &'a Cache,
     (object, volume): (&'a Object, &'a ReplicatedVolume),
@@ -107,7 +106,7 @@ fn better<'a>(
     now: Now,
 ) -> Option<Plan> {
     let case = VolumeSync::new(world, object, volume, now);
-    // A machine that names no zone is one by itself.
+    // A machine without a zone label counts as its own zone.
     let zones = |from: &CopyOrder, to: &str| {
         let others = volume.spec.members().filter(|it| it.id != from.id);
         let nodes = others.map(|it| it.node_name.as_str()).chain([to]);
@@ -122,7 +121,7 @@ fn better<'a>(
             let after = zones(from, &to.name);
             let evens = copies + 2 <= crowd && case.wants.siblings.is_empty() && suits(&to.name);
             if (after > before || (after == before && evens)) && case.wants.allows(to) {
-                let why = format!("it spreads copies better than the one on {}", from.node_name);
+                let why = format!("rebalancing away from {}", from.node_name);
                 return case.add(&to.name, Some(from.id), &why);
             }
         }

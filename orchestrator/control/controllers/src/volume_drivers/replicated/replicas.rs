@@ -1,18 +1,18 @@
-//! That each volume has as many good copies as it should, and one where its pod has to run.
+//! Volume replica controller: maintains the desired number of healthy replicas, and one where the volume's pod must run.
 //!
-//! A copy *counts* unless it is beyond hope or is to be replaced: its machine has been away or drained for too long, or it fails on a
-//! machine that is there, or the leveller has chosen it. Each plan is the first of these that applies:
+//! A replica *counts* unless it is unrecoverable or due for replacement: its machine has been down or drained too long, it is failing on an
+//! available machine, or the rebalancer chose it. Each plan performs the first action that applies:
 //!
 //! ```text
-//!   forget   the entry of a copy that is erased
-//!   discard  a copy that has nothing: its file is lost, or it was never filled and its machine is away
-//!   bring    a copy to the node of a pod that has none, or to where a pod could run that fits on none that has
-//!   replace  fewer count than there should be: one more, on the best machine
-//!   trim     as many as there should be count and are in sync: the worst of all goes
+//!   forget   drop the entry of an erased replica
+//!   discard  erase a replica without data: its file is lost, or it never synced and its machine is down
+//!   bring    add a replica on a pod's node, or on a node where an unschedulable pod would fit
+//!   replace  too few replicas count: add one on the best machine
+//!   trim     enough replicas count and are in sync: erase the lowest-ranked
 //! ```
 //!
-//! A copy that does not count stays until the last step. So one that comes back before its successor is filled is kept instead of
-//! that, and a machine that has failed is not chosen again and again.
+//! A replica that does not count stays until the last action. If it recovers before its replacement has synced, it is kept instead, and a
+//! failed machine is not chosen repeatedly.
 
 use std::time::Duration;
 
@@ -42,16 +42,15 @@ use crate::storage::Claim;
 use crate::volume_drivers::has_left;
 
 const COMPONENT: &str = "replica-controller";
-/// On a volume: the number of the copy that goes when there is one too many.
+/// Volume annotation with the ID of the replica to remove once there is a surplus.
 const MOVING: &str = "podium.dev/moving-copy";
-/// Of one volume: three, and two that replace others.
+/// Maximum replicas per volume: three, plus two replacements.
 const COPIES_MAX: usize = 5;
-/// A copy whose machine is there begins to catch up within seconds. One that has not by then has something wrong with it.
+/// A stale replica on an available machine starts to resync within seconds. After this long it is considered faulty.
 const STUCK: Duration = Duration::from_secs(60);
-/// Between two looks for a machine that has room, or time, or that a pod fits on. Any of thousands may be the one.
+/// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands may become suitable.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaController;
 
@@ -81,7 +80,7 @@ impl Controller for ReplicaController {
         })
     }
 
-    /// A machine is chosen on a world that has all that was chosen before.
+    /// Serializes plans, so that each placement sees all earlier ones.
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
         family()
     }
@@ -91,21 +90,21 @@ impl Controller for ReplicaController {
     }
 }
 
-/// Of all who add copies.
+/// The serialization key shared by all controllers that add replicas.
 pub(in crate::volume_drivers) fn family() -> ObjectKey {
     ObjectKey::new(ReplicatedVolume::RESOURCE, "", "")
 }
 
-/// One volume, as one plan finds it.
+/// The state of one volume during a reconcile.
 pub(super) struct VolumeSync<'a> {
     world: &'a Cache,
     object: &'a Object,
     volume: &'a ReplicatedVolume,
     pub(super) wants: PlacementConstraints<'a>,
     now: Now,
-    /// The nodes whose copies are in use, or about to be.
+    /// The nodes whose replicas are in use or about to be.
     pub(super) pinned: Vec<&'a str>,
-    /// The node that a pod needs a copy on.
+    /// The node on which a pod needs a replica.
     needed: Option<&'a str>,
 }
 
@@ -135,18 +134,18 @@ impl<'a> VolumeSync<'a> {
         if let Some(step) = self.forget() {
             return Plan::of(vec![step]);
         }
-        // Without a source nothing can be filled, and any copy may be the one that an administrator goes on from.
+        // Nothing can be rebuilt without a source, and an administrator may recover from any of the replicas.
         if living(world, volume).next().is_none() {
             return plan;
         }
-        // It would hold again if the copy in sync went away once more, whatever has been written meanwhile.
+        // Clear `acceptedLoss`, or it would apply again the next time the in-sync replica is lost, despite newer writes.
         if volume.spec.accepted_loss.is_some_and(|it| it.epoch == volume.status.epoch) {
             return Plan::of(vec![
                 self.object.patch(None, json!({"spec": {"acceptedLoss": null}})),
             ]);
         }
         if let Some(copy) = volume.spec.members().find(|copy| self.has_nothing(copy)) {
-            return self.erase(copy, "it has nothing");
+            return self.erase(copy, "it holds no data");
         }
         if self.wants.pods.iter().any(|pod| fits_nowhere(pod)) {
             plan.wake(LOOK_AGAIN);
@@ -172,7 +171,7 @@ impl<'a> VolumeSync<'a> {
         })
     }
 
-    /// A writer whose entry went would end its pods.
+    /// Drops the entries of erased replicas. The primary's is kept, because removing it would terminate its pods.
     fn forget(&self) -> Option<Step> {
         let ReplicatedVolume { spec, status, .. } = self.volume;
         let is_over = |copy: &CopyOrder| {
@@ -195,7 +194,7 @@ impl<'a> VolumeSync<'a> {
             || (!was_filled && !is_there(world, node))
     }
 
-    /// See the module. `plan` wakes when it will cease to.
+    /// Whether a replica counts towards the desired number. Requeues `plan` for when it will stop counting.
     fn counts(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
         let Some(node) = self.world.node(&copy.node_name) else { return false };
         let status = self.volume.status.copy(copy.id);
@@ -209,7 +208,7 @@ impl<'a> VolumeSync<'a> {
             condition::ready(node).and_then(|it| Some(it.last_transition_time.as_ref()?.0));
         let stale = status.lag.since.as_ref().map(|it| it.0);
         if !is_there(self.world, &copy.node_name) {
-            // A dead node is tainted before it ceases to be Ready. One that comes and goes has been away since its copy is stale.
+            // A dead node is tainted before it becomes NotReady. A flapping node counts as down since its replica went stale.
             let away =
                 if filter::ready(node) { tainted(node, taint::UNREACHABLE) } else { changed };
             let limit = patience.rebuild_after.max(crate::node_health::eviction_delay(self.world));
@@ -236,10 +235,10 @@ impl<'a> VolumeSync<'a> {
     fn replace(&self, counting: &[&CopyOrder]) -> Option<Plan> {
         let others: Vec<&str> = counting.iter().map(|it| it.node_name.as_str()).collect();
         let node = self.wants.best(&others, |node| self.volume.spec.copy_on(node).is_none())?;
-        self.add(node, None, "it has too few that are to stay")
+        self.add(node, None, "the volume has too few healthy copies")
     }
 
-    /// One more copy, if there may be one now; `instead` goes when it is in sync.
+    /// Adds a replica if the limits allow. `instead` is removed once the new one is in sync.
     pub(super) fn add(&self, node: &str, instead: Option<CopyId>, why: &str) -> Option<Plan> {
         let spec = &self.volume.spec;
         if spec.members().count() >= COPIES_MAX || !may_fill(self.world, self.volume, node) {
@@ -253,7 +252,7 @@ impl<'a> VolumeSync<'a> {
         if let Some(instead) = instead {
             patch["metadata"] = json!({"annotations": {MOVING: instead.to_string()}});
         }
-        Some(self.told(patch, "CopyAdded", format!("A copy is made on {node}: {why}")))
+        Some(self.told(patch, "CopyAdded", format!("Creating a copy on {node}: {why}")))
     }
 
     fn trim(&self, counting: &[&CopyOrder]) -> Option<Plan> {
@@ -270,7 +269,7 @@ impl<'a> VolumeSync<'a> {
             (good.contains(&node), self.wants.merit(node, &good), copy.id)
         };
         let worst = volume.spec.members().filter(is_spare).min_by_key(merit)?;
-        Some(self.erase(worst, "enough others are in sync"))
+        Some(self.erase(worst, "enough other copies are in sync"))
     }
 
     fn erase(&self, copy: &CopyOrder, why: &str) -> Plan {
@@ -281,10 +280,10 @@ impl<'a> VolumeSync<'a> {
         if self.moving().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
             patch["metadata"] = json!({"annotations": {MOVING: null}});
         }
-        self.told(patch, "CopyErased", format!("The copy on {} is erased: {why}", copy.node_name))
+        self.told(patch, "CopyErased", format!("Erasing the copy on {}: {why}", copy.node_name))
     }
 
-    /// Users look at their claim.
+    /// Patches the volume and emits the Event on its PVC, where users look.
     fn told(&self, patch: Value, reason: &str, message: String) -> Plan {
         let claim =
             claim_of(self.world, self.volume).and_then(|it| self.world.object(&it.head.key));
@@ -296,19 +295,20 @@ impl<'a> VolumeSync<'a> {
     }
 }
 
-/// Since when a node has had a taint.
+/// The time at which a taint was added to a node.
 fn tainted(node: &Node, key: &str) -> Option<Timestamp> {
     let its = taint::all(node).filter(|taint| taint.key == key);
     its.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min()
 }
 
-/// Whether the scheduler has found no node for a pod, and makes no room for it.
+/// Whether a pod is unschedulable and has no nominated node.
 fn fits_nowhere(pod: &Pod) -> bool {
     let refusal = pod.refusal.as_ref().filter(|_| !pod.bound());
     refusal.is_some_and(|it| it.reason == "Unschedulable" && it.nominated.is_none())
 }
 
-/// Where a pod that fits nowhere would, if its volumes had copies there: where most of them have one. All its volumes find the same.
+/// The node where an unschedulable pod would fit if its volumes had replicas there, preferring the one that has most of them. All of the
+/// pod's volumes get the same result.
 fn refuge<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
     if !fits_nowhere(pod) {
         return None;

@@ -1,5 +1,5 @@
-//! Snapshots of a replicated volume. Each is an Allotment like those of `local`, on the machine of one copy, and names the volume as its
-//! source. The volume's nodes fill one at a time: the one that its spec orders.
+//! Snapshots of replicated volumes. Each is a `local`-style Allotment on one replica's machine, with the volume as its source. The nodes
+//! populate one at a time: the one named in the volume's spec.
 
 use std::time::Duration;
 
@@ -21,10 +21,9 @@ use crate::storage::{IndexKey, tell};
 use crate::volume_drivers::allotment;
 
 const COMPONENT: &str = "replica-snapshotter";
-/// A snapshot that has failed is begun anew no sooner than this after it was begun: each attempt holds the writers for a moment.
+/// Minimum interval between snapshot attempts, because each briefly pauses writes.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SnapshotRequests;
 
@@ -60,7 +59,7 @@ impl Controller for SnapshotRequests {
         let Some((target, Allotment { spec, .. })) = waiting.next() else { return Plan::nothing() };
         match volume.spec.members().find(|it| it.node_name == spec.node_name) {
             None => give_up(world, target, GONE, now),
-            // Its node has yet to forget the order before.
+            // The node has not yet cleared the previous request.
             Some(copy) if volume.status.copy(copy.id).snapshot.is_some() => Plan::nothing(),
             Some(copy) => {
                 order(Some(SnapshotOrder { name: target.key.name.clone(), copy: copy.id }))
@@ -69,9 +68,9 @@ impl Controller for SnapshotRequests {
     }
 }
 
-const GONE: &str = "its machine has no copy of the volume any more";
+const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
-/// Whoever waits for the Allotment orders another, and so perhaps of another copy.
+/// Deletes a failed Allotment after the retry interval. Its requester then creates another, possibly on a different replica.
 fn give_up(world: &Cache, target: &Object, why: &str, now: Now) -> Plan {
     let Some(rest) = rest_of(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
@@ -93,7 +92,7 @@ pub(super) fn copied<'a>(
     handles.filter_map(|handle| world.named::<ReplicatedVolume>("", handle)).map(|it| &**it)
 }
 
-/// The Allotments that wait to be filled from a volume.
+/// The Allotments waiting to be populated from a volume.
 pub(super) fn waiting_allotments<'a>(
     world: &'a Cache,
     handle: &str,
@@ -103,7 +102,7 @@ pub(super) fn waiting_allotments<'a>(
     whole.filter(|(object, it)| !object.terminating() && !it.status.was_made())
 }
 
-/// What to order for a snapshot of a volume, for the object with this uid. The error is for the user.
+/// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`. The error is user-facing.
 ///
 /// A secondary is preferred if the volume can spare one: pods wait while the primary's replica is read.
 pub(in crate::volume_drivers) fn order_of_snapshot(
@@ -115,7 +114,7 @@ pub(in crate::volume_drivers) fn order_of_snapshot(
         let has_room = room(world, &copy.node_name, &copy.disk) >= volume.status.bytes;
         (volume.can_snapshot(copy.id), has_room, volume.status.writer != Some(copy.id))
     });
-    let copy = best.ok_or("has no copy in sync on a machine that is there")?;
+    let copy = best.ok_or("has no copy in sync on an available machine")?;
     Ok(AllotmentSpec {
         node_name: copy.node_name.clone(),
         bytes: volume.status.bytes,

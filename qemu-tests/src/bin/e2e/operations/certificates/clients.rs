@@ -1,4 +1,4 @@
-//! Clients of the API as they are in the field: each knows the roots that it was given once, and has a clock.
+//! API clients for certificate tests, each with a fixed CA bundle and an adjustable clock.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub(super) const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ANSWER: Duration = Duration::from_secs(60);
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// A pod that may edit its namespace, and sees the credential of its node.
+/// A pod with edit permission in its namespace and access to its node's credential.
 const POD: &str = "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -45,7 +45,6 @@ spec:
     volumeMounts: [{name: identity, mountPath: /identity, readOnly: true}]
 ";
 
-/// One client.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) name: &'static str,
@@ -60,7 +59,7 @@ enum Login {
     Token(String),
 }
 
-/// The host's clock, and so much more.
+/// A clock that runs ahead of the host's by a fixed offset.
 #[derive(Debug)]
 struct OffsetClock(Duration);
 
@@ -70,7 +69,7 @@ impl TimeProvider for OffsetClock {
     }
 }
 
-/// Has the pod `holder` run on a node.
+/// Starts the pod `holder` on a node.
 pub(super) fn start_pod(rig: &mut Rig, node: &str) -> anyhow::Result<()> {
     rig.until("the pod with a token", |rig| {
         rig.apply(&POD.replace("NODE", node))?;
@@ -78,7 +77,7 @@ pub(super) fn start_pod(rig: &mut Rig, node: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Two files of that pod.
+/// Reads two files in the pod `holder`.
 fn read_in_pod(kubectl: &Tool, one: &str, other: &str) -> anyhow::Result<(String, String)> {
     let script = format!("set -e; cat {one}; printf '|'; cat {other}");
     let both = kubectl.run(&["exec", "holder", "--", "sh", "-c", &script])?;
@@ -93,7 +92,7 @@ impl Client {
         Ok(Self { name: "administrator", roots: rig.cluster.authority_of(0)?, login })
     }
 
-    /// Lets a person in, and gives the kubeconfig.
+    /// Creates a user and returns the kubeconfig.
     pub(super) fn add_person(rig: &Rig) -> anyhow::Result<PathBuf> {
         let file = rig.cluster.layout().cluster().join("anna.json");
         rig.podium(&["user", "add", "anna", "--role", "edit", "--out", &file.to_string_lossy()])?;
@@ -112,21 +111,21 @@ impl Client {
         Ok(Self { name: "person", roots, login: Login::Pair(pair) })
     }
 
-    /// With what the pod has in its files now.
+    /// Creates a client from the pod's current ServiceAccount files.
     pub(super) fn pod(kubectl: &Tool) -> anyhow::Result<Self> {
         let (roots, token) =
             read_in_pod(kubectl, &format!("{ACCOUNT}/ca.crt"), &format!("{ACCOUNT}/token"))?;
         Ok(Self { name: "pod", roots, login: Login::Token(token) })
     }
 
-    /// With what the pod's node, a worker, has on its disk now.
+    /// Creates a client from the current credential of the pod's worker node.
     pub(super) fn node(kubectl: &Tool) -> anyhow::Result<Self> {
         let (roots, pair) =
             read_in_pod(kubectl, "/identity/api/authority.pem", "/identity/api/node.pem")?;
         Ok(Self { name: "node", roots, login: Login::Pair(pair) })
     }
 
-    /// When its token ends.
+    /// Returns the expiry time of the client's token.
     pub(super) fn ends(&self) -> anyhow::Result<jiff::Timestamp> {
         let Login::Token(token) = &self.login else { anyhow::bail!("{} has no token", self.name) };
         let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1).context("no claims")?)?;
@@ -134,7 +133,7 @@ impl Client {
         Ok(jiff::Timestamp::from_second(end.context("no end")?)?)
     }
 
-    /// One request on a connection of its own, by a clock that is `ahead` of the host's. A refusal is an error.
+    /// Sends one request on a new connection, with a clock that is `ahead` of the host's. A rejection is an error.
     pub(super) fn ask(
         &self,
         (server, ahead): (SocketAddr, Duration),
@@ -159,7 +158,7 @@ impl Client {
         asked().with_context(|| format!("{}: {line}", self.name))
     }
 
-    /// Makes a ConfigMap, and reads it again.
+    /// Creates a ConfigMap and reads it back.
     pub(super) fn write(&self, at: (SocketAddr, Duration), name: &str) -> anyhow::Result<()> {
         let made = self.ask(at, &format!("POST {MAPS}"), &json!({"metadata": {"name": name}}))?;
         let read = self.ask(at, &format!("GET {MAPS}/{name}"), &Value::Null)?;

@@ -1,7 +1,7 @@
-//! A voter and a worker whose time server moves on week by week; then they are off for two years.
+//! Certificate expiry test: the NTP time of a voter and a worker advances week by week, and then both are off for two years.
 //!
-//! A machine whose clock has jumped asks again at once, so only the first week takes up to a minute. The clients are on the host,
-//! and check certificates by the rig's time.
+//! A machine polls again immediately after a clock jump, so only the first week takes up to a minute. The clients run on the host and
+//! verify certificates by the cluster's time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use super::clients::{Client, MAPS, start_pod};
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const WEEKS_ON: u32 = 156;
 const WEEKS_OFF: u32 = 105;
-/// The pod's program reads its token again when that has only so many weeks left.
+/// The pod's client reloads its token when this many weeks remain.
 const REREAD: u32 = 3;
 
 const YEARLY: &str = "
@@ -58,7 +58,7 @@ pub(super) fn story() -> anyhow::Result<()> {
         rig.until(client.name, |_| client.ask(at, &format!("GET {MAPS}"), &Value::Null).map(Some))?;
     }
     println!("two years off: people get in after {:.1}s", begun.elapsed().as_secs_f64());
-    // The worker misses more authorities than a chain reaches back.
+    // The worker misses more CA rotations than the certificate chain covers.
     for _ in 0..5 {
         rig.podium(&["rotate", "authority", "--now"])?;
     }
@@ -85,12 +85,12 @@ fn week_by_week(rig: &mut Rig, old: &[Client; 2]) -> anyhow::Result<()> {
             ensure!(waited.elapsed() < PATIENCE, "the voter does not learn of week {week}");
             std::thread::park_timeout(Duration::from_millis(40));
         }
-        // The next week comes while this one is tried.
+        // Advance the clock while the current week is tested.
         set_week(rig, WEEKS_ON.min(week + 1))?;
         let soon = Timestamp::now() + WEEK * (week + REREAD);
         let is_ending = pod.ends()? < soon;
         if is_ending {
-            // Its node looks at the date every ten seconds, which are many weeks here.
+            // The node checks the date every ten seconds, which is many simulated weeks.
             pod = rig.until("the pod to have a newer token", |rig| {
                 let pod = Client::pod(&rig.kubectl)?;
                 Ok((pod.ends()? >= soon).then_some(pod))
@@ -116,7 +116,7 @@ fn week_by_week(rig: &mut Rig, old: &[Client; 2]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// These, the pod and its node get in; and the CronJob has run this year.
+/// Checks that these clients, the pod and its node authenticate, and that the CronJob has run this year.
 fn all_connect(rig: &mut Rig, clients: &[Client], weeks: u32) -> anyhow::Result<()> {
     let at = (rig.cluster.api_address(0), WEEK * weeks);
     for client in clients {
@@ -142,7 +142,7 @@ fn set_week(rig: &mut Rig, week: u32) -> anyhow::Result<()> {
     rig.cluster.inject(&Fault::Time(Some(i64::try_from((WEEK * week).as_millis())?)))
 }
 
-/// The voter's.
+/// Reads the voter's clock.
 fn clock(client: &Client, at: (std::net::SocketAddr, Duration)) -> anyhow::Result<Timestamp> {
     let map = json!({"metadata": {"name": "clock"}});
     let made = client.ask(at, &format!("POST {MAPS}?dryRun=All"), &map)?;

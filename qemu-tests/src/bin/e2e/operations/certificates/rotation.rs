@@ -1,4 +1,4 @@
-//! Three voters whose keys are all replaced while clients write and read; then once more, while their leader dies.
+//! Key rotation test on three voters: once under API load, and once during a leader failure.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::clients::{Client, start_pod};
 
 const ROTATION: &str = "/podium/v1/rotation";
-/// Between the writes of one client: four of them leave emulated machines time for the rest.
+/// Interval between a client's writes, so that four clients do not saturate emulated machines.
 const PAUSE: Duration = Duration::from_millis(400);
 const COMMANDS: [&[&str]; 5] = [
     &["rotate", "authority"],
@@ -40,10 +40,10 @@ pub(super) fn story() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives the names of what was written.
+/// Rotates the keys under load and returns the names of the written objects.
 fn under_load(rig: &mut Rig) -> anyhow::Result<BTreeSet<String>> {
     let (kubeconfig, kubectl) = (Client::add_person(rig)?, rig.kubectl_of(2)?);
-    // These three never learn of anything new.
+    // These three clients never reload their credentials.
     let first = [Client::administrator(rig)?, Client::person(&kubeconfig)?, Client::pod(&kubectl)?];
     let servers = [0, 1, 2].map(|machine| rig.cluster.api_address(machine));
     let is_done = AtomicBool::new(false);
@@ -82,7 +82,7 @@ fn rotate_all(rig: &Rig, persons_kubeconfig: &str) -> anyhow::Result<()> {
     podium(&["rotate", "kubeconfig", "--kubeconfig", persons_kubeconfig]).map(drop)
 }
 
-/// Writes and reads at each voter in turn, and never tries again.
+/// Writes and reads at each voter in turn, without retries.
 fn load(
     name: &str,
     servers: &[SocketAddr],
@@ -98,7 +98,7 @@ fn load(
     turns.map(write).collect()
 }
 
-/// The leader dies behind the order, and is off until the old root is dropped.
+/// The leader fails after the rotation is requested, and stays off until the old CA is retired.
 fn without_its_leader(rig: &mut Rig) -> anyhow::Result<()> {
     let (leader, administrator) = (rig.leader()?, Client::administrator(rig)?);
     let other = (leader + 1) % 3;

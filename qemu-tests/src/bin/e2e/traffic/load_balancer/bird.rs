@@ -1,4 +1,4 @@
-//! BGP with a router of others: Debian's BIRD 2, on the host's loopback.
+//! BGP interoperability test against Debian's BIRD 2 on the host's loopback.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Command;
@@ -9,13 +9,13 @@ use podium_announce::bgp::{PathAttributes, Peer, Routes, speak};
 use podium_local_cluster::process::Child;
 use tokio::sync::watch;
 
-/// The router's, and that of speakers within its system.
+/// ASN of the router and of its iBGP peers.
 pub(super) const INNER_ASN: u32 = 64_512;
-/// That of speakers by IPv4.
+/// ASN of the IPv4 eBGP speaker.
 pub(super) const OUTER_ASN: u32 = 4_200_000_000;
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// A router that waits for one speaker of each family.
+/// A BIRD router that accepts one peer per address family.
 pub(super) struct Bird {
     pub(super) port: u16,
     folder: tempfile::TempDir,
@@ -40,7 +40,7 @@ impl Bird {
         Ok(Self { port, _process: Child::spawn(bird)?, folder })
     }
 
-    /// Waits until its routes are told with all of these words, and none of those.
+    /// Waits until the route listing contains every string of `all` and no string of `none`.
     pub(super) fn wait(&self, all: &[&str], none: &[&str]) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -52,13 +52,16 @@ impl Bird {
             if output.status.success() && all.iter().all(has) && !none.iter().any(has) {
                 return Ok(());
             }
-            ensure!(began.elapsed() < LIMIT, "BIRD has not {all:?} without {none:?}, but\n{said}");
+            ensure!(
+                began.elapsed() < LIMIT,
+                "expected BIRD routes with {all:?} and without {none:?}, found\n{said}"
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 }
 
-/// Between two systems by IPv4, and within one by IPv6.
+/// Tests eBGP over IPv4 and iBGP over IPv6.
 pub(super) fn takes_routes_of_both_families() -> anyhow::Result<()> {
     let (bird, runtime) = (Bird::start()?, tokio::runtime::Runtime::new()?);
     let path = PathAttributes { communities: vec![0xfc00_0064], last_resort: false };
@@ -77,7 +80,7 @@ pub(super) fn takes_routes_of_both_families() -> anyhow::Result<()> {
     bird.wait(&[both[0], both[1], "as_path: 4200000000\n", "(64512,100)", "next_hop: ::1"], &[])?;
     reports.try_iter().for_each(drop);
     let ended = reports.recv_timeout(Duration::from_secs(7));
-    ensure!(ended.is_err(), "a session has not outlived two hold times: {ended:?}");
+    ensure!(ended.is_err(), "a BGP session closed within two hold times: {ended:?}");
     routes.send_modify(|routes| routes.values_mut().for_each(|path| path.last_resort = true));
     bird.wait(&["4200000000 4200000000", "local_pref: 50"], &[])?;
     let told = routes.send_replace(Routes::new());

@@ -1,4 +1,4 @@
-//! What `local` costs beside a folder of the same disk, and how long a pod waits for a new claim.
+//! Benchmarks of `local` volumes against a directory on the same disk, and of PVC provisioning latency.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ const ROUNDS: usize = 3;
 const MIB: u32 = 128;
 const IDLE: &str = "exec sleep 1000000";
 
-/// A Redis that syncs each write on a volume, and one on the bare disk.
+/// Two Redis servers that sync every write: one on a volume and one directly on the disk.
 const BENCH: &str = "
 apiVersion: v1
 kind: Pod
@@ -73,7 +73,7 @@ fn median(measure: impl FnMut(usize) -> anyhow::Result<f64>) -> anyhow::Result<f
     Ok(all[ROUNDS / 2])
 }
 
-/// Each second, one after the other.
+/// Returns sequential synced writes per second.
 fn synced_writes(rig: &Rig, container: &str, port: &str) -> anyhow::Result<f64> {
     let run = ["redis-benchmark", "-p", port, "-c", "1", "-n", "500", "-t", "set", "--csv"];
     let table = rig.kubectl.run(&[&["exec", "bench", "-c", container, "--"], &run[..]].concat())?;
@@ -82,7 +82,7 @@ fn synced_writes(rig: &Rig, container: &str, port: &str) -> anyhow::Result<f64> 
     Ok(row.with_context(|| table.clone())?.parse()?)
 }
 
-/// By the machine's own clock.
+/// Returns the throughput of a `dd` command, by the guest clock.
 fn mib_per_second(rig: &Rig, dd: &str) -> anyhow::Result<f64> {
     let script = format!(
         "read a x < /proc/uptime; dd bs=1M {dd} 2>/dev/null; read b x < /proc/uptime; echo $a $b"

@@ -1,7 +1,7 @@
-//! Redis with a replica, as a StatefulSet with claims on two machines whose disks lose what was not flushed.
+//! Durability test: a Redis StatefulSet with a replica and PVCs, on two machines with volatile disk caches.
 //!
-//! A client counts up while pods are deleted, machines restarted and the power cut. Afterwards the database has at least the last
-//! number that it had acknowledged, and each pod has the volume that its name was given first.
+//! A client increments a counter during pod deletions, reboots and power cuts. The counter must never fall below the last acknowledged
+//! value, and each pod must keep its volume.
 
 use std::fs;
 use std::process::Stdio;
@@ -13,7 +13,7 @@ use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
 
 const PODS: [&str; 2] = ["db-0", "db-1"];
-/// Acknowledged before each fault, which then meets a client that goes on.
+/// Writes acknowledged before each fault, so that the fault hits an active client.
 const WRITES: u64 = 100;
 
 const DATABASE: &str = r"
@@ -99,7 +99,7 @@ fn tell(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The number, once both pods have the same and the replica follows.
+/// Waits until replication is active and both pods agree, and returns the counter.
 fn agreed(rig: &mut Rig) -> anyhow::Result<u64> {
     rig.until("the database and its replica", |rig| {
         let ask = |pod, words: [&str; 2]| {
@@ -115,7 +115,7 @@ fn agreed(rig: &mut Rig) -> anyhow::Result<u64> {
     })
 }
 
-/// What each pod has found on its volume when it started.
+/// Returns the marker that each pod found on its volume at startup.
 fn marks(rig: &mut Rig) -> anyhow::Result<Vec<String>> {
     let of = |rig: &Rig, pod| rig.kubectl.run(&["logs", pod, "-c", "prepare"]);
     rig.until("the pods' marks", |rig| PODS.iter().map(|pod| of(rig, pod).map(Some)).collect())

@@ -1,4 +1,4 @@
-//! An NFS server on the host is killed while pods write, and comes back. It is nfs-ganesha, which needs root.
+//! NFS outage test: nfs-ganesha on the host is killed while pods write, and restarted. It needs root.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,13 +13,13 @@ use podium_switch::OutsidePort;
 
 use super::{claim, pod};
 
-/// Half of what a scenario waits for anything, and far more than a shutdown takes that waits for no server.
+/// Shutdown timeout: half the usual test timeout, and far more than a shutdown needs unless it blocks on NFS.
 const SHUTDOWN: Duration = Duration::from_secs(150);
 const EXPORT: &str = "nfs: {server: 10.77.0.1, path: /export}";
-/// Each number is on the server before it is printed.
+/// Script that prints each number after it is synced to the server.
 const COUNT: &str =
     "n=0; while true; do n=`expr $n + 1`; echo $n >> /data/log; echo $n; sleep 0.1; done";
-/// It always has pages that the server has not, and its file open.
+/// Script that keeps a file open with dirty pages.
 const DIRTY: &str = "exec 3> /data/dirty; while true; do echo more >&3; sleep 0.1; done";
 const IDLE: &str = "exec sleep 1000000";
 
@@ -46,7 +46,7 @@ struct Server {
 
 impl Server {
     fn new() -> anyhow::Result<Self> {
-        // The server needs a file system that has handles, which /tmp may not be.
+        // The server needs file handle support, which /tmp may lack.
         let folder = tempfile::tempdir_in("/var/tmp")?;
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let (root, port) = (folder.path().display(), address.port());
@@ -74,7 +74,7 @@ impl Server {
     }
 
     fn kill(&mut self) -> anyhow::Result<()> {
-        Ok(self.process.take().context("it does not run")?.kill()?)
+        Ok(self.process.take().context("the NFS server is not running")?.kill()?)
     }
 
     fn exported(&self, name: &str) -> PathBuf {
@@ -125,7 +125,7 @@ fn tell(rig: &mut Rig, server: &mut Server) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// While the server is away.
+/// Checks that the NFS outage does not block other workloads.
 fn nobody_else_waits(rig: &mut Rig) -> anyhow::Result<()> {
     let own = "persistentVolumeClaim: {claimName: own}";
     rig.apply(

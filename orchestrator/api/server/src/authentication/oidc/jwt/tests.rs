@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Frozen: keys, and tokens that OpenSSL has signed with them.
+/// Fixture of keys and of tokens signed with them by OpenSSL.
 fn made() -> Value {
     serde_json::from_str(include_str!("signed.json")).expect("JSON")
 }
@@ -13,7 +13,7 @@ fn counts(keys: &Value, token: &str) -> bool {
 }
 
 #[test]
-fn every_algorithm_with_a_public_key_is_taken_and_no_changed_token() {
+fn asymmetric_algorithms_verify_and_tampered_tokens_fail() {
     let made = made();
     let good = made["good"].as_object().expect("tokens");
     assert_eq!(good.len(), 9);
@@ -28,7 +28,7 @@ fn every_algorithm_with_a_public_key_is_taken_and_no_changed_token() {
 }
 
 #[test]
-fn a_token_does_not_choose_how_it_is_checked() {
+fn token_cannot_choose_its_verification_method() {
     let made = made();
     let bad = made["bad"].as_object().expect("tokens");
     assert_eq!(bad.len(), 6);

@@ -22,7 +22,7 @@ fn user(prefix: &str, claim: &str, value: Value) -> Result<User, SignInError> {
 }
 
 #[test]
-fn claims_become_a_user() {
+fn claims_map_to_a_user() {
     let anna = user("id:", "groups", json!(["a", "b"])).expect("a user");
     assert_eq!((&*anna.name, anna.uid.as_deref()), ("id:anna", Some("7")));
     assert_eq!(anna.groups, ["id:a", "id:b", "system:authenticated"]);
@@ -46,7 +46,7 @@ fn claims_become_a_user() {
 }
 
 #[test]
-fn nobody_is_one_of_the_clusters_own_through_a_provider() {
+fn provider_cannot_assert_cluster_identities() {
     for (prefix, name) in [("", "admin"), ("", "system:node:n1"), ("sys", "tem:serviceaccount:a:b")]
     {
         let reserved = SignInError::Reserved(format!("{prefix}{name}"));
@@ -61,7 +61,7 @@ fn nobody_is_one_of_the_clusters_own_through_a_provider() {
 }
 
 #[test]
-fn a_token_is_of_one_issuer_for_some_and_for_a_time() {
+fn issuer_audience_and_lifetime_are_checked() {
     let provider = provider("");
     assert_eq!(provider.source().discovery, "https://id/.well-known/openid-configuration");
     let issued = ["https://id/", "https://id"].map(|it| provider.has_issued(&json!({"iss": it})));

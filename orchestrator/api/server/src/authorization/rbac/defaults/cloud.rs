@@ -1,4 +1,4 @@
-//! The rights that a cloud's controller-manager finds in Kubernetes, where it runs each controller under a ServiceAccount of its own
+//! Default RBAC roles for a cloud-controller-manager that runs each controller under its own ServiceAccount
 //! (`--use-service-account-credentials`).
 
 use podium_types::kind::resources;

@@ -1,7 +1,6 @@
-//! The OpenAPI v2 document, which is of all kinds at once: kubectl up to 1.26 needs it to apply anything, newer ones look into it.
+//! OpenAPI v2 (Swagger) document, covering all kinds. kubectl up to 1.26 needs it for apply, and later versions also consult it.
 //!
-//! Made from what the documents of v3 are made of, path by path and definition by definition: as JSON, or as the protobuf that kubectl
-//! asks for ([`protobuf`]).
+//! It is generated incrementally from the same sources as v3, as JSON or as the protobuf that kubectl requests ([`protobuf`]).
 
 mod protobuf;
 
@@ -21,7 +20,7 @@ use crate::status::Status;
 
 use super::{documents, own_paths};
 
-/// What kubectl asks for. The `@` should not be there, so the answer is called by the second name.
+/// Protobuf media types that kubectl accepts. `@` is invalid in a media type, so responses use the second.
 const ASKED: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
@@ -39,7 +38,7 @@ pub(in crate::http) fn document(context: &RequestContext<'_>) -> Result<Reply, S
     let Some(form) = form else {
         return Err(Status::not_acceptable(&format!("application/json, {}", ASKED[0])));
     };
-    // It changes when one of the others does.
+    // The ETag changes whenever a v3 document does.
     let hashes = documents(context.resources).iter().map(|document| document.hash.as_str());
     let all = hashes.chain([if packed(&form) { "protobuf" } else { "json" }]).collect::<String>();
     let tag = response::tag(all.as_bytes());
@@ -77,7 +76,7 @@ fn text(resources: &Resources) -> String {
     text
 }
 
-/// Gives each path with what can be done there.
+/// Visits each path and its path item.
 fn each_path(resources: &Resources, mut take: impl FnMut(&str, &Value)) {
     for resource in resources.all() {
         for (path, item) in own_paths(resource) {
@@ -98,7 +97,7 @@ fn path_item(newer: &Value) -> Value {
     Value::Object(item)
 }
 
-/// What stood in a schema stands beside the name.
+/// Converts a v3 parameter by inlining its schema.
 fn parameter(newer: &Value) -> Value {
     let mut parameter = newer.clone();
     if let Some(Value::Object(schema)) =

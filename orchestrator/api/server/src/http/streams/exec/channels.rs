@@ -1,7 +1,7 @@
-//! A program's streams as channels of a WebSocket.
+//! Exec and attach over WebSocket (`channel.k8s.io`).
 //!
-//! Each message begins with its channel: 0 input, 1 output, 2 errors, 3 how it ended, 4 the size of the terminal; since v5 255 closes
-//! the channel that its second byte names. At the end comes channel 3, then a close.
+//! Each message starts with its channel: 0 stdin, 1 stdout, 2 stderr, 3 exit status, 4 terminal resize. Since v5, 255 closes the channel
+//! given in the second byte. A session ends with channel 3 and a close frame.
 
 use bytes::{BufMut as _, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
@@ -16,7 +16,7 @@ use crate::streams::{ExecRequest, ExecSession, Reader, TerminalSize, Writer};
 
 use super::{ending, size_of};
 
-/// The best first. Who names none speaks the first version.
+/// Subprotocols in order of preference. A client that names none gets v1.
 pub(super) const PROTOCOLS: [&str; 6] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
@@ -37,8 +37,8 @@ fn message(letters: ChannelEncoding, channel: u8, bytes: &[u8]) -> Message {
     letters.write([&[channel], bytes].concat())
 }
 
-/// The channel that tells that it has begun: the first that the client reads, also if there is no program to be heard there. What comes
-/// on that of the end is taken for one.
+/// Returns the channel for the initial empty message: the first one that the client reads, even if no process started. Clients treat any
+/// message on the status channel as the exit.
 pub(super) fn first(wanted: &ExecRequest) -> u8 {
     match (wanted.stdout, wanted.stderr) {
         (true, _) => STDOUT,
@@ -47,13 +47,13 @@ pub(super) fn first(wanted: &ExecRequest) -> u8 {
     }
 }
 
-/// Moves bytes both ways until the program has ended, or the client is gone.
+/// Copies data in both directions until the process exits or the client disconnects.
 pub(super) async fn carry(socket: Socket, session: ExecSession, first: u8, protocol: &'static str) {
     let letters = ChannelEncoding::of(protocol);
     let (mut sink, stream) = socket.split();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let output = async move {
-        // Says that it has begun, which clients of Kubernetes may wait for.
+        // Kubernetes clients may wait for this initial message.
         sink.send(message(letters, first, b"")).await.ok()?;
         let mut sink = send_output(sink, letters, stdout, stderr).await?;
         if let Some(ended) = ending(exit.await, protocol) {
@@ -69,7 +69,7 @@ pub(super) async fn carry(socket: Socket, session: ExecSession, first: u8, proto
     }
 }
 
-/// Sends both outputs until they end; `None` if the client is gone.
+/// Sends stdout and stderr until EOF. Returns `None` if the client disconnects.
 async fn send_output(
     mut sink: SplitSink<Socket, Message>,
     letters: ChannelEncoding,
@@ -93,15 +93,15 @@ async fn send_output(
     Some(sink)
 }
 
-/// Reads the next piece into the empty buffer; true at the end. Never returns for a reader that is not there.
+/// Reads a chunk into the empty buffer and returns true at EOF. Never completes without a reader.
 async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
     let Some(reader) = reader else { return std::future::pending().await };
     buffer.reserve(PIECE_BYTES);
-    // A terminal whose program has ended gives an error instead of an end.
+    // A PTY returns an error instead of EOF after its process exits.
     reader.read_buf(&mut buffer.limit(PIECE_BYTES)).await.unwrap_or_default() == 0
 }
 
-/// Passes on what the client sends, until it is gone. The end of its input does not end the program.
+/// Forwards client input until it disconnects. Closing stdin does not terminate the process.
 async fn take_input(
     mut stream: SplitStream<Socket>,
     letters: ChannelEncoding,
@@ -118,7 +118,7 @@ async fn take_input(
             Some((STDIN, data)) => write(&mut stdin, &data).await,
             Some((RESIZE, size)) => {
                 if let (Some(resize), Some(size)) = (&resize, size_of(&size)) {
-                    // Without a receiver the program has ended.
+                    // Sending fails only if the process has exited.
                     let _ = resize.send(size);
                 }
             }
@@ -139,7 +139,7 @@ async fn write(stdin: &mut Option<Writer>, data: &[u8]) {
             writer.flush().await
         };
         if written.await.is_err() {
-            // The program does not read any more.
+            // The process closed its stdin.
             *stdin = None;
         }
     }

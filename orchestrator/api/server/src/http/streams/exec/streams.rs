@@ -1,5 +1,4 @@
-//! exec and attach over SPDY, for kubectl up to 1.30: a stream for each of the program's, one for the sizes of the terminal (since
-//! the third version), and one for how it ended.
+//! Exec and attach over SPDY, for kubectl up to 1.30. Uses one stream each for stdio, terminal resizes (since v3) and the exit status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,15 +12,15 @@ use crate::streams::{ExecRequest, ExecSession, TerminalSize};
 
 use super::{ending, size_of};
 
-/// How long a client may take to open its streams.
+/// Timeout for the client to open its streams.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// More than a size in JSON takes.
+/// Size limit for a JSON resize message.
 const SIZE_BYTES: usize = 256;
 
 pub(super) const PROTOCOLS: [&str; 4] =
     ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
 
-/// Moves bytes both ways until the program has ended, or the client is gone.
+/// Copies data in both directions until the process exits or the client disconnects.
 pub(super) async fn carry(
     connection: impl AsyncRead + AsyncWrite,
     session: ExecSession,
@@ -38,11 +37,11 @@ pub(super) async fn carry(
         }
     };
     if let Err(error) = spdy::serve(connection, converse).await {
-        tracing::debug!(%error, "a client did not wait for its program's end");
+        tracing::debug!(%error, "client disconnected before its process exited");
     }
 }
 
-/// The client's streams by their type. It opens one after the other, and waits for each.
+/// Collects the client's streams by type. The client opens them sequentially and waits for each reply.
 async fn all(mut opened: mpsc::Receiver<Stream>, count: usize) -> BTreeMap<String, Stream> {
     let mut streams = BTreeMap::new();
     while streams.len() < count
@@ -69,7 +68,7 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, p
         };
         tokio::join!(send(&output, stdout), send(&errors, stderr));
         if let (Some(ending), Some(ended)) = (ending(exit.await, protocol), &ended) {
-            // Who is gone does not ask how it ended.
+            // Sending fails only if the client has disconnected.
             let _ = ended.send(ending.as_bytes()).await;
         }
     };
@@ -80,7 +79,7 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, p
             }
         };
         tokio::join!(feed, resized(sizes, resize));
-        // That the client is gone is noticed by the connection.
+        // The connection task detects a client disconnect.
         std::future::pending::<()>().await;
     };
     tokio::select! {
@@ -92,7 +91,7 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, p
     }
 }
 
-/// Passes on sizes, each a line of JSON.
+/// Forwards terminal resizes, one JSON line each.
 async fn resized(sizes: Option<Input>, resize: Option<mpsc::UnboundedSender<TerminalSize>>) {
     let (Some(mut sizes), Some(resize)) = (sizes, resize) else { return };
     let mut line = Vec::new();
@@ -101,7 +100,7 @@ async fn resized(sizes: Option<Input>, resize: Option<mpsc::UnboundedSender<Term
             match byte {
                 b'\n' => {
                     if let Some(size) = size_of(&line) {
-                        // Without a receiver the program has ended.
+                        // Sending fails only if the process has exited.
                         let _ = resize.send(size);
                     }
                     line.clear();
@@ -122,7 +121,7 @@ mod tests {
     use crate::streams::ExecExit;
 
     #[tokio::test]
-    async fn a_program_has_its_streams_and_the_client_hears_how_it_ended() {
+    async fn exec_relays_stdio_and_reports_the_exit_status() {
         let (stdin, mut hears) = duplex(64);
         let (mut says, stdout) = duplex(64);
         let (resize, mut sizes) = mpsc::unbounded_channel::<TerminalSize>();
@@ -162,7 +161,7 @@ mod tests {
         served.await.expect("it ends in order");
     }
     #[tokio::test]
-    async fn a_client_of_the_first_version_knows_no_sizes_and_hears_a_text() {
+    async fn v1_client_has_no_resize_stream_and_gets_a_text_error() {
         let exit = Box::pin(std::future::ready(ExecExit::Failed("not today".to_owned())));
         let session = ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit };
         let (mut client, server) = duplex(1024);

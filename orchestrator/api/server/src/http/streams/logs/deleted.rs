@@ -1,6 +1,6 @@
-//! `pods/NAME/log?deleted=true`: the log of the last pod of a name that was deleted.
+//! Logs of deleted pods: `pods/NAME/log?deleted=true` returns the log of the most recently deleted pod with that name.
 //!
-//! Nothing in the store says where it ran. So all nodes are asked when its last line was written, and the one with the latest is read.
+//! The store no longer records its node. All nodes are asked for the time of their last line, and the latest one is read.
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use crate::pipeline::Target;
 use crate::status::Status;
 use crate::streams::LogOptions;
 
-/// How many nodes are asked at once, for all requests together: each costs a handshake.
+/// Concurrent node queries across all requests. Each costs a handshake.
 const AT_ONCE: usize = 32;
 static ASKING: Semaphore = Semaphore::const_new(AT_ONCE);
-/// A dead machine must not keep the others' logs back for longer than a person waits.
+/// Per-node timeout, so that a dead machine does not keep the user waiting.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Enough of a line for the time before it.
+/// Enough bytes for a line's timestamp prefix.
 const TIME_BYTES: u64 = 40;
 
 impl Server {
-    /// For somebody who may read the log of a pod of this name.
+    /// Serves the log. The caller must already be authorized for this pod name.
     pub(in crate::http) async fn deleted_log(
         &self,
         context: &RequestContext<'_>,
@@ -37,13 +37,13 @@ impl Server {
         let container = context.query.get("container").unwrap_or_default().to_owned();
         let mut options = options::parse(&context.query, self.pipeline.now().wall, container)?;
         let (made, places) = self.places(target).await?;
-        // An earlier namespace of this name may have been somebody else's.
+        // An earlier namespace with this name may have belonged to another tenant.
         options.since = options.since.max(made);
         let ask = |pod| self.last_line(pod, &options);
         let answers: Vec<_> =
             stream::iter(places).map(ask).buffer_unordered(AT_ONCE).collect().await;
         if let Some((_, pod)) = answers.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
-            // Any node can claim to have it, so the reader is told whose word this is.
+            // Any node can claim to have the log, so report its source.
             let source = format!("this is the log that node {} has", pod["spec"]["nodeName"]);
             let mut reply = response::text_stream(self.streams.logs(pod, options).await?);
             response::warn(&mut reply, &[source]);
@@ -57,7 +57,7 @@ impl Server {
         }))
     }
 
-    /// When the namespace was made, and the pod as each node is asked for it.
+    /// Returns the namespace's creation time and a pod stub for each node.
     async fn places(&self, target: &Target<'_>) -> Result<(Option<Timestamp>, Vec<Value>), Status> {
         let view = self.pipeline.view_or_last().await?;
         let namespace = view.get(&ObjectKey::of_namespace(target.namespace).storage_key());
@@ -71,7 +71,7 @@ impl Server {
         Ok((object::creation_timestamp(&namespace), places.collect()))
     }
 
-    /// When the last line was written that the pod's node has, with the pod.
+    /// Returns the time of the last log line on the pod's node, together with the pod.
     async fn last_line(
         &self,
         pod: Value,

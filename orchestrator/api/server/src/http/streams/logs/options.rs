@@ -1,4 +1,4 @@
-//! Which part of a log a client wants.
+//! Parsing of PodLogOptions.
 
 use jiff::{SignedDuration, Timestamp};
 use podium_types::time::parse_time;
@@ -65,7 +65,7 @@ fn output(name: Option<&str>, tail: Option<i64>) -> Result<Option<LogOutput>, St
     };
     match tail {
         None => Ok(Some(output)),
-        // Lines are counted before they are chosen.
+        // The tail is taken before lines are filtered by stream.
         Some(_) => {
             let why = "`tailLines` and specific `stream` are mutually exclusive for now";
             Err(forbidden("stream", why))
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_option_is_understood() {
+    fn all_log_options_parse() {
         let base = LogOptions { container: "c".to_owned(), ..LogOptions::default() };
         assert_eq!(read("stream=All&pretty=true"), Ok(base.clone()));
         let query =
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_by_its_name() {
+    fn invalid_option_is_rejected_by_name() {
         for (query, message) in [
             ("sinceSeconds=0", "sinceSeconds: Invalid value: 0: must be greater than 0"),
             ("sinceTime=noon", "sinceTime: Invalid value: \"noon\": not a time"),

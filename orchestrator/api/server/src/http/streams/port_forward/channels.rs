@@ -1,7 +1,7 @@
-//! port-forward over channels of a WebSocket: the port with index i has channel 2i for data and 2i + 1 for errors.
+//! Port forwarding over WebSocket channels. The port at index i uses channel 2i for data and 2i + 1 for errors.
 //!
-//! Each message begins with its channel, and the first on each channel is the port, as two bytes, the lower one first. A
-//! channel has no end of its own: the socket is closed when the last connection has ended.
+//! Each message starts with its channel. The first message on a channel is the port as two little-endian bytes. Channels have no EOF: the
+//! socket closes after the last connection does.
 
 use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
@@ -14,10 +14,10 @@ use crate::http::streams::websocket::{self, ChannelEncoding, ClientMessage, Sock
 
 use super::Target;
 
-/// Messages that wait for the socket.
+/// Length of the outgoing message queue.
 const MESSAGES_WAITING: usize = 8;
 
-/// Serves a client until it is gone, or until all its connections have ended.
+/// Serves a client until it disconnects or all its connections close.
 pub(super) async fn serve(
     socket: Socket,
     ports: &[u16],
@@ -36,7 +36,7 @@ pub(super) async fn serve(
             (parts, forward(target, *port, input, [output(data), output(data.saturating_add(1))]))
         })
         .unzip();
-    // The connections have the others; with the last of them the messages end.
+    // The connections hold the other senders, so the queue closes with the last connection.
     drop(messages);
     tokio::select! {
         _ = future::join(future::join_all(connections), send(sink, waiting, letters)) => {}
@@ -71,7 +71,7 @@ async fn send(
     websocket::close(sink).await;
 }
 
-/// Passes on what the client sends, until it is gone.
+/// Forwards client input until it disconnects.
 async fn take(
     mut stream: SplitStream<Socket>,
     inputs: &[mpsc::Sender<StreamChunk>],
@@ -84,9 +84,9 @@ async fn take(
             ClientMessage::End => return,
         };
         let Some((channel, bytes)) = letters.read(&bytes) else { continue };
-        // Clients say nothing on channels for errors.
+        // Clients do not send on error channels.
         if let Some(parts) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
-            // A connection that has ended takes nothing.
+            // Sending fails only if the connection has closed.
             let _ = parts.send(StreamChunk::Data(bytes)).await;
         }
     }

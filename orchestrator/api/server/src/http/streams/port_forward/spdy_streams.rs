@@ -12,7 +12,7 @@ use crate::http::streams::spdy::{self, Stream};
 
 use super::Target;
 
-/// Serves a client until it is gone; then its connections end too.
+/// Serves a client until it disconnects, then closes its connections.
 pub(super) async fn serve(connection: impl AsyncRead + AsyncWrite, target: Target) {
     let served = spdy::serve(connection, |opened| join_pairs(opened, Arc::new(target))).await;
     if let Err(error) = served {

@@ -6,7 +6,7 @@ use crate::http::streams::spdy::client::{Encoder, hear, send};
 
 use super::*;
 
-/// A pod that says its port and repeats what it hears, except at port 81, where nobody listens.
+/// A fake pod that sends its port number and echoes input. Port 81 is closed.
 struct EchoPod;
 
 impl PodStreams for EchoPod {
@@ -29,13 +29,13 @@ impl PodStreams for EchoPod {
 }
 
 #[tokio::test]
-async fn a_pair_of_streams_is_a_connection_and_errors_are_kubelets() {
+async fn stream_pair_forms_a_connection_and_errors_match_the_kubelet() {
     let (mut client, server) = duplex(1024);
     let pod = json!({"metadata": {"name": "p", "uid": "u"}});
     let served =
         tokio::spawn(spdy_streams::serve(server, Target { streams: Arc::new(EchoPod), pod }));
     let mut encoder = Encoder::default();
-    // As kubectl opens them: the errors first, which it ends at once.
+    // Like kubectl, open the error stream first and half-close it immediately.
     for (stream, port, request) in [(1, "80", "0"), (5, "81", "1"), (9, "82", "2")] {
         let mut open = |stream, kind| {
             let headers = [("streamtype", kind), ("port", port), ("requestid", request)];
@@ -49,13 +49,13 @@ async fn a_pair_of_streams_is_a_connection_and_errors_are_kubelets() {
     assert_eq!((heard[&1].as_str(), heard[&3].as_str()), ("", "80 hello"));
     let refused = "error forwarding port 81 to pod p, uid u: connection refused";
     assert_eq!((heard[&5].as_str(), heard[&7].as_str()), (refused, ""));
-    // The third still waits for more when the client leaves.
+    // The third connection is still open when the client disconnects.
     drop(client);
     served.await.expect("it ends with the client");
 }
 
 #[test]
-fn ports_come_one_by_one_or_with_commas() {
+fn ports_parse_repeated_or_comma_separated() {
     let read = |given: &[&str]| ports(given.iter().copied()).map_err(|status| status.message);
     assert_eq!(read(&["80", "81,82"]), Ok(vec![80, 81, 82]));
     assert_eq!(read(&[]), Err("query parameter \"ports\" is required".to_owned()));

@@ -1,7 +1,7 @@
-//! A request on its way to a pod, and the answer on its way back.
+//! Reverse proxy to pods.
 //!
-//! Bodies pass as they come, in both directions; so do the bytes of a connection that is upgraded. What belongs to one connection
-//! (RFC 9110, 7.6.1) stays on it, and what the client has shown to this server is for nobody else.
+//! Bodies and upgraded connections are streamed in both directions. Hop-by-hop headers (RFC 9110, 7.6.1) and the client's credentials are
+//! removed.
 
 use std::io;
 use std::net::IpAddr;
@@ -31,10 +31,10 @@ use crate::streams::{Connection, PodStreams};
 use super::link_rewrite::LinkRewriter;
 use super::{PodPort, html_rewrite, tls};
 
-/// For TLS with a pod, which answers from the same cluster.
+/// TLS handshake timeout for in-cluster pods.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What is true of one connection only, beside what `Connection` names.
+/// Hop-by-hop headers, in addition to those listed in `Connection`.
 const HOP_BY_HOP: [HeaderName; 8] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -45,7 +45,7 @@ const HOP_BY_HOP: [HeaderName; 8] = [
     TRANSFER_ENCODING,
     UPGRADE,
 ];
-/// What pods say about other sites is not said in the name of the API, as whose pages theirs appear.
+/// CORS headers removed from responses, because pod content is served from the API's origin.
 const ABOUT_ORIGINS: [&str; 4] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
@@ -55,23 +55,23 @@ const ABOUT_ORIGINS: [&str; 4] = [
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
-/// How a request came here, and what is asked at its end.
+/// The path and client of a proxied request.
 pub(in crate::http) struct ProxyRoute<'a> {
-    /// The path up to the proxy.
+    /// The API path prefix, up to `proxy`.
     pub(in crate::http) front: String,
-    /// What is behind it.
+    /// The backend path.
     pub(in crate::http) rest: &'a str,
-    /// Where the client is.
+    /// The client's address.
     pub(in crate::http) client: Option<IpAddr>,
     pub(in crate::http) memory: &'a MemoryPermit,
 }
 
-/// Whether a request asks for another protocol.
+/// Returns true for a protocol upgrade request.
 pub(super) fn upgrades(headers: &HeaderMap) -> bool {
     headers.contains_key(UPGRADE) && has_word(headers, CONNECTION, "upgrade")
 }
 
-/// Asks a pod, and gives its answer on.
+/// Proxies a request to a pod.
 pub(super) async fn pass_on(
     streams: &dyn PodStreams,
     door: PodPort,
@@ -86,7 +86,7 @@ pub(super) async fn pass_on(
     let stream = tokio::io::join(connection.reader, connection.writer);
     let answered = if door.tls {
         let secured = timeout(HANDSHAKE_LIMIT, tls::connect(stream)).await;
-        let secured = secured.map_err(|_| unreachable("the TLS handshake takes too long"))?;
+        let secured = secured.map_err(|_| unreachable("the TLS handshake timed out"))?;
         exchange(secured.map_err(unreachable)?, request).await
     } else {
         exchange(stream, request).await
@@ -98,7 +98,7 @@ pub(super) async fn pass_on(
     switch(client, response)
 }
 
-/// Asks an API server that has been reached, with what `add` makes of the headers, and gives its answer on as it is.
+/// Proxies a request to a connected API server. `add` edits the request headers; the response is unmodified.
 pub(in crate::http) async fn relay(
     connection: Connection,
     way: &ProxyRoute<'_>,
@@ -117,10 +117,10 @@ pub(in crate::http) async fn relay(
     Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
 }
 
-/// Goes on in the protocol that a pod has agreed to.
+/// Completes a protocol upgrade that the pod accepted.
 fn switch(client: Option<OnUpgrade>, mut response: Response<Incoming>) -> Result<Reply, Status> {
-    let client =
-        client.ok_or_else(|| unreachable("it speaks another protocol than it was asked in"))?;
+    let client = client
+        .ok_or_else(|| unreachable("the backend switched protocols without an upgrade request"))?;
     crate::panics::spawn(join(client, hyper::upgrade::on(&mut response)));
     Ok(response
         .map(|_| http_body_util::Empty::new().map_err(|never| match never {}).boxed_unsync()))
@@ -136,12 +136,12 @@ where
 {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // It ends with the answer's body, or when nobody waits for that any more.
+    // The task exits when the response body completes or is dropped.
     crate::panics::spawn(connection.with_upgrades());
     sender.send_request(request).await
 }
 
-/// Joins both ends of an upgraded connection until one of them has ended.
+/// Copies between both sides of an upgraded connection until one closes.
 async fn join(client: OnUpgrade, pod: OnUpgrade) {
     let joined = async {
         let (client, pod) = tokio::try_join!(client, pod).map_err(io::Error::other)?;
@@ -152,7 +152,7 @@ async fn join(client: OnUpgrade, pod: OnUpgrade) {
     }
 }
 
-/// The request as the pod gets it.
+/// Builds the request to the pod.
 fn outgoing(
     request: Request<Incoming>,
     way: &ProxyRoute<'_>,
@@ -162,7 +162,7 @@ fn outgoing(
     let mut headers = parts.headers;
     let protocol = headers.get(UPGRADE).filter(|_| upgrades).cloned();
     leave_hop(&mut headers);
-    // The client is told to go on by this server, as soon as the pod reads.
+    // This server sends `100 Continue` itself once the pod reads the body.
     headers.remove(EXPECT);
     keep_secrets(&mut headers);
     if let Some(protocol) = protocol {
@@ -170,7 +170,7 @@ fn outgoing(
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     }
     if let (false, Some(authority)) = (headers.contains_key(HOST), parts.uri.authority()) {
-        // HTTP/2 has it elsewhere.
+        // HTTP/2 carries the host in `:authority`.
         headers.insert(HOST, text(authority.as_str())?);
     }
     join_lines(&mut headers, COOKIE, b"; ");
@@ -190,7 +190,7 @@ fn outgoing(
     Ok(request)
 }
 
-/// Takes out who the client is, or wants to be taken for, and how it has proven that.
+/// Removes the client's credentials and impersonation headers.
 fn keep_secrets(headers: &mut HeaderMap) {
     headers.remove(AUTHORIZATION);
     let impersonates = |name: &&HeaderName| name.as_str().starts_with("impersonate-");
@@ -198,7 +198,7 @@ fn keep_secrets(headers: &mut HeaderMap) {
     for name in impersonating {
         headers.remove(name);
     }
-    // Browsers show a token as if it were a protocol.
+    // Browsers send tokens as a WebSocket subprotocol.
     let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|it| it.to_str().ok());
     let protocols = lines.flat_map(|line| line.split(',')).map(str::trim);
     let others: Vec<&str> = protocols.filter(|name| !name.starts_with(TOKEN_PROTOCOL)).collect();
@@ -213,7 +213,7 @@ fn text(text: &str) -> Result<HeaderValue, Status> {
     HeaderValue::from_str(text).map_err(|error| Status::bad_request(error.to_string()))
 }
 
-/// Makes one line of several, where HTTP/1.1 wants that.
+/// Merges repeated headers into one, where HTTP/1.1 requires it.
 fn join_lines(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
     let lines: Vec<&[u8]> = headers.get_all(&name).iter().map(HeaderValue::as_bytes).collect();
     if lines.len() > 1
@@ -223,7 +223,7 @@ fn join_lines(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
     }
 }
 
-/// Takes out what belongs to the connection on which it came.
+/// Removes hop-by-hop headers.
 fn leave_hop(headers: &mut HeaderMap) {
     let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named: Vec<HeaderName> = named
@@ -235,19 +235,19 @@ fn leave_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// What the client calls this server, and so the pod itself.
+/// Returns the Host header, which the pod sees as its own name.
 fn own_name(headers: &HeaderMap) -> String {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     host.unwrap_or_default().to_owned()
 }
 
-/// What a pod may call itself.
+/// Returns the pod's `IP:port`, which it may use in links.
 fn own_address(door: &PodPort) -> String {
     let address = str_at(&door.pod, &["status", "podIP"]).unwrap_or_default();
     format!("{address}:{}", door.port)
 }
 
-/// The answer as the client gets it: its links lead here again.
+/// Builds the client's response, rewriting links to go through the proxy.
 fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPermit) -> Reply {
     let (mut parts, body) = response.into_parts();
     leave_hop(&mut parts.headers);
@@ -265,12 +265,12 @@ fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPe
     let Some(coding) = coding(&parts.headers, memory) else {
         return Response::from_parts(parts, body);
     };
-    // It becomes longer.
+    // Rewriting changes the length.
     parts.headers.remove(CONTENT_LENGTH);
     Response::from_parts(parts, html_rewrite::rewritten(body, links, coding))
 }
 
-/// How a page is compressed; `None` if it is none, or cannot be read.
+/// Returns an HTML response's content encoding. `None` if it is not HTML or cannot be decoded.
 fn coding(headers: &HeaderMap, memory: &MemoryPermit) -> Option<html_rewrite::ContentEncoding> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let media_type = text(CONTENT_TYPE)?.split(';').next()?.trim();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_a_connection_stays_on_it() {
+    fn hop_by_hop_headers_are_removed() {
         let mut came = HeaderMap::new();
         for (name, value) in [
             ("connection", "close, X-Mine"),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_do_not_learn_how_their_clients_prove_who_they_are() {
+    fn client_credentials_do_not_reach_pods() {
         let mut came = headers(&[
             ("authorization", "Bearer a"),
             ("impersonate-user", "admin"),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn several_lines_become_one() {
+    fn repeated_headers_are_merged() {
         let mut cookies = headers(&[("cookie", "a=1")]);
         cookies.append(COOKIE, HeaderValue::from_static("b=2"));
         join_lines(&mut cookies, COOKIE, b"; ");

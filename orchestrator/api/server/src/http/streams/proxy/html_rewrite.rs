@@ -1,4 +1,4 @@
-//! HTML that passes by, with its links written anew. Only as much of it is held as one tag takes.
+//! Streaming HTML link rewriter for the proxy. Buffers at most one tag.
 
 use std::io::{self, Write as _};
 use std::mem::take;
@@ -14,13 +14,13 @@ use hyper::body::Frame;
 use super::link_rewrite::LinkRewriter;
 use crate::http::response::Body;
 
-/// A longer tag passes as it is: it has a picture in it, and no use for links.
+/// Longer tags pass through unchanged. They hold inline images, not links.
 const TAG_BYTES_MAX: usize = 16 * 1024;
-/// What is unpacked at once: it can become a thousand times as much.
+/// Compressed bytes inflated per step. They can expand a thousandfold.
 const PACKED_BYTES: usize = 256;
-/// What one piece may become, while its thread does nothing else. Honest pages grow tenfold, and pieces have some 100 kB.
+/// Limit on one chunk's decompressed size, since it blocks the thread. Normal pages expand tenfold, and chunks are about 100 kB.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
-/// Attributes that hold an address, whatever they stand at.
+/// Attributes that hold a URL on any element.
 const ADDRESSES: [&str; 15] = [
     "action",
     "background",
@@ -38,7 +38,7 @@ const ADDRESSES: [&str; 15] = [
     "src",
     "usemap",
 ];
-/// What ends a comment, and what ends elements in which nothing is a tag.
+/// Terminators of comments and of raw text elements.
 const COMMENT_END: &[u8] = b"-->";
 const TEXT_ENDS: [&[u8]; 8] = [
     b"</iframe",
@@ -51,13 +51,13 @@ const TEXT_ENDS: [&[u8]; 8] = [
     b"</xmp",
 ];
 
-/// How a page is packed.
+/// The content encoding of a page.
 pub(super) enum ContentEncoding {
     Plain,
     Gzip(Box<Gzip>),
 }
 
-/// What has been unpacked stands in the one until it is taken out, and what has been packed in the other.
+/// A gzip decoder and encoder. Each buffers its output until it is taken.
 pub(super) struct Gzip {
     unpack: GzDecoder<Vec<u8>>,
     pack: GzEncoder<Vec<u8>>,
@@ -72,7 +72,7 @@ impl ContentEncoding {
     }
 }
 
-/// The body of a page whose links lead somewhere else.
+/// Wraps an HTML body to rewrite its links.
 pub(super) fn rewritten(body: Body, links: LinkRewriter, coding: ContentEncoding) -> Body {
     let page = HtmlRewriter { links, kept: Vec::new(), until: None };
     let passing = Some((body, RewriteStream { page, coding }));
@@ -119,7 +119,7 @@ impl RewriteStream {
             unpack.flush()?;
             unpacked_bytes += unpack.get_ref().len();
             if unpacked_bytes > UNPACKED_BYTES_MAX {
-                return Err(io::Error::other("the page unpacks to too much"));
+                return Err(io::Error::other("the decompressed page is too large"));
             }
             pack.write_all(&self.page.piece(&take(unpack.get_mut())))?;
         }
@@ -137,17 +137,17 @@ impl RewriteStream {
     }
 }
 
-/// What has been seen of a page.
+/// HTML scanner state.
 struct HtmlRewriter {
     links: LinkRewriter,
-    /// The beginning of something whose end has not come yet.
+    /// An incomplete token from the previous chunk.
     kept: Vec<u8>,
-    /// Up to these letters nothing is a tag.
+    /// Terminator of the current comment or raw text element.
     until: Option<&'static [u8]>,
 }
 
 impl HtmlRewriter {
-    /// Takes the next piece, and gives what can go on.
+    /// Consumes a chunk and returns the output that is ready.
     fn piece(&mut self, piece: &[u8]) -> Vec<u8> {
         self.kept.extend_from_slice(piece);
         let bytes = take(&mut self.kept);
@@ -164,7 +164,7 @@ impl HtmlRewriter {
         out
     }
 
-    /// Writes what stands at the beginning, and says how long that was; 0 if its end has to be waited for.
+    /// Writes the next token and returns its length, or 0 if it is incomplete.
     fn next(&mut self, rest: &[u8], out: &mut Vec<u8>) -> usize {
         let write = |out: &mut Vec<u8>, length: usize| {
             out.extend_from_slice(&rest[..length]);
@@ -175,10 +175,10 @@ impl HtmlRewriter {
             if found.is_some() {
                 self.until = None;
             }
-            // The end may have begun.
+            // The chunk may end with part of the terminator.
             let length = found.unwrap_or((rest.len() + 1).saturating_sub(end.len()));
             return match (length, found) {
-                // A comment's end is part of it, and an element's is a tag like others.
+                // A comment includes its terminator. An element's end tag is parsed normally.
                 (_, Some(at)) if end == COMMENT_END => write(out, at + end.len()),
                 (0, Some(_)) => self.next(rest, out),
                 _ => write(out, length),
@@ -206,7 +206,7 @@ impl HtmlRewriter {
                 self.tag(&rest[..tag.end], &tag, out);
                 tag.end
             }
-            // All of it: to look again behind each `<` would take the square of its length.
+            // Flush everything, because rescanning after each `<` would be quadratic.
             None if rest.len() > TAG_BYTES_MAX => write(out, rest.len()),
             None => 0,
         }
@@ -230,7 +230,7 @@ impl HtmlRewriter {
     }
 }
 
-/// Lets a page pass in pieces, for the fuzzer.
+/// Rewrites a page in chunks, for the fuzzer.
 pub(in crate::http) fn pass(pieces: &[&[u8]]) {
     let links = LinkRewriter::new("/folder".to_owned(), ["site".to_owned(), String::new()]);
     let mut page = HtmlRewriter { links, kept: Vec::new(), until: None };
@@ -239,17 +239,17 @@ pub(in crate::http) fn pass(pieces: &[&[u8]]) {
     }
 }
 
-/// Where the parts of a tag stand.
+/// Byte offsets within a tag.
 struct Tag {
     name_end: usize,
     /// Names and values.
     attributes: Vec<(Range<usize>, Range<usize>)>,
-    /// Behind its `>`.
+    /// Offset after the closing `>`.
     end: usize,
 }
 
 impl Tag {
-    /// Reads a tag that begins with `<` and a letter; `None` if it does not end here.
+    /// Parses a tag that starts with `<` and a letter. Returns `None` if it is incomplete.
     fn read(bytes: &[u8]) -> Option<Self> {
         let find = |from: usize, is_it: &dyn Fn(u8) -> bool| {
             let found = bytes.get(from..)?.iter().position(|byte| is_it(*byte))?;
@@ -263,7 +263,7 @@ impl Tag {
             if bytes[at] == b'>' {
                 return Some(Self { name_end, attributes, end: at + 1 });
             }
-            // A name may begin with an equals sign, and not hold one.
+            // An equals sign is allowed only as a name's first character.
             let end = find(at + 1, &|byte| is_space(byte) || b"/>=".contains(&byte))?;
             let name = at..end;
             at = find(end, &|byte| !is_space(byte))?;
@@ -301,7 +301,7 @@ mod tests {
         HtmlRewriter { links, kept: Vec::new(), until: None }
     }
 
-    /// What becomes of a page that comes in pieces of this size.
+    /// Rewrites a page in chunks of `size` bytes.
     fn cut(html: &str, size: usize, coding: ContentEncoding) -> Vec<u8> {
         let mut passing = RewriteStream { page: page(), coding };
         let mut out = Vec::new();
@@ -322,7 +322,7 @@ mod tests {
         <form action="/p/f"><a =x href><br/> 1 < 2 <a href="#top">"##;
 
     #[test]
-    fn links_are_written_anew_wherever_the_page_is_cut() {
+    fn links_are_rewritten_across_chunk_boundaries() {
         for size in 1..PAGE.len() + 1 {
             let passed = String::from_utf8(cut(PAGE, size, ContentEncoding::Plain)).expect("text");
             assert_eq!(passed, REWRITTEN, "{size}");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_page_stays_packed() {
+    fn compressed_page_stays_compressed() {
         let mut packed = Vec::new();
         read::GzEncoder::new(PAGE.as_bytes(), Compression::best())
             .read_to_end(&mut packed)
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_ends_is_not_kept_for_ever() {
+    fn unterminated_markup_is_not_buffered_without_limit() {
         let mut page = page();
         let endless = format!("<a title=\"{}", "<a".repeat(TAG_BYTES_MAX));
         assert_eq!(page.piece(endless.as_bytes()), endless.as_bytes());
@@ -356,7 +356,7 @@ mod tests {
 
     proptest! {
         #[test]
-        // No attribute with a link is made of these letters.
+        // These characters cannot form a URL attribute.
         fn pages_without_links_pass_unchanged(html in "[xyz<>!/= \"'-]{0,80}", size in 1usize..9) {
             prop_assert_eq!(cut(&html, size, ContentEncoding::Plain), html.as_bytes());
         }

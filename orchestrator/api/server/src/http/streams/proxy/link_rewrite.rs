@@ -1,11 +1,11 @@
-//! Links in what pods answer. A pod takes itself for the whole of its site; for the client it is a folder of this one.
+//! URL rewriting for proxied responses. A pod assumes that it is served at the root, but clients reach it under a path prefix.
 
-/// Knows the way back to a pod.
+/// Rewrites a pod's links to go through the proxy.
 #[derive(Debug, Clone)]
 pub(super) struct LinkRewriter {
-    /// The folder: `/api/v1/namespaces/a/pods/b/proxy`.
+    /// The path prefix, such as `/api/v1/namespaces/a/pods/b/proxy`.
     front: String,
-    /// What the pod may call its own site.
+    /// Host names that the pod may use for itself.
     hosts: [String; 2],
 }
 
@@ -14,7 +14,7 @@ impl LinkRewriter {
         Self { front, hosts }
     }
 
-    /// The link as it has to be for the client; `None` if it is right as it is: relative, of another site, or made by a pod that knows.
+    /// Rewrites a link. Returns `None` if it is relative, external or already prefixed.
     pub(super) fn through(&self, link: &str) -> Option<String> {
         let path = self.own_path(link)?;
         let knows = path.strip_prefix(&*self.front);
@@ -25,7 +25,7 @@ impl LinkRewriter {
         Some(format!("{}{slash}{path}", self.front))
     }
 
-    /// What stands behind the name of the pod's own site.
+    /// Returns the path of a link to the pod's own host.
     fn own_path<'a>(&self, link: &'a str) -> Option<&'a str> {
         let behind = |scheme: &str| {
             let (start, rest) = link.split_at_checked(scheme.len())?;
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_lead_through_the_proxy_again() {
+    fn links_are_rewritten_to_the_proxy_prefix() {
         let hosts = ["localhost:6443".to_owned(), "10.244.0.7:80".to_owned()];
         let links = LinkRewriter::new("/api/v1/pods/p/proxy".to_owned(), hosts);
         for (link, expected) in [

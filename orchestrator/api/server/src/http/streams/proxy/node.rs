@@ -1,6 +1,6 @@
-//! What is asked of a node itself, as of a kubelet: its pods, their logs, its own log, what they use, and whether it lives.
+//! Kubelet API emulation under `nodes/proxy`: pods, container logs, the node log, metrics and health.
 //!
-//! Most of it is known here. There is no other port of a node to be reached, and nothing is changed or run this way.
+//! The API server has most of this data itself. The endpoints are read-only, and no other node port is reachable.
 
 use http::{Method, Request};
 use hyper::body::Incoming;
@@ -24,22 +24,22 @@ use crate::status::Status;
 
 use super::ProxyTarget;
 
-/// Kubelet's.
+/// The kubelet's port.
 const PORT: &str = "10250";
-/// What stands under `logs/`.
+/// The log file listed under `logs/`.
 const LOG: &str = "machine.log";
 const SERVED: &str = "/containerLogs/NAMESPACE/POD/CONTAINER, /healthz, /logs/, /metrics, /metrics/cadvisor, /metrics/dns, /metrics/gateway, /metrics/node, /metrics/resource, /pods and /stats/summary";
 
-/// Refuses other ports than that of a node's agent.
+/// Rejects any port but the kubelet's.
 pub(super) fn check_port(called: &ProxyTarget<'_>) -> Result<(), Status> {
     if matches!(called.port, "" | PORT) {
         return Ok(());
     }
-    let message = format!("port {} of a node is not passed on, only {PORT}", called.port);
+    let message = format!("node port {} cannot be proxied, only {PORT}", called.port);
     Err(Status::bad_request(message))
 }
 
-/// The page that a path of a node names.
+/// Maps a node path to its metrics endpoint.
 fn page(path: &str) -> Option<MetricsEndpoint> {
     match path {
         "/metrics" => Some(MetricsEndpoint::Agent),
@@ -51,7 +51,7 @@ fn page(path: &str) -> Option<MetricsEndpoint> {
     }
 }
 
-/// Whether a path of a node has nothing but metrics.
+/// Returns true if a node path serves only metrics.
 pub(super) fn is_metrics(path: &str) -> bool {
     page(path).is_some() || path == "/metrics/resource"
 }

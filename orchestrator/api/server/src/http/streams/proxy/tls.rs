@@ -1,4 +1,4 @@
-//! TLS with a pod. Who is there its node has made sure of, and pods sign their certificates themselves: these prove nothing here.
+//! TLS to proxied pods, without certificate verification. The node has already identified the pod, and pod certificates are self-signed.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,14 +9,14 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::webhook_client::{TlsOptions, connector};
 
-/// Secures a connection against listeners on the way.
+/// Encrypts a connection against eavesdropping.
 pub(super) async fn connect<S>(stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let manners = TlsOptions { certificate: None, trusts_anybody: true };
     let connector = connector(&[], "", &manners).map_err(io::Error::other)?;
-    // An address is not sent: the pod is asked for no name in particular.
+    // An IP address as the server name suppresses SNI.
     let nobody = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
     connector.connect(nobody, stream).await
 }

@@ -1,4 +1,4 @@
-//! Frames: bytes in, what they say out, and the few that the server sends. No I/O.
+//! SPDY frame decoder, and encoders for the frames that the server sends. No I/O.
 //!
 //! ```text
 //!  control   1 | version 3 (15 bits) | type (16) | flags (8) | length (24) | type's own fields
@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use super::headers::{HeaderReader, Headers};
 
-/// Headers are a few words, other control frames a few numbers.
+/// Size limit for control frames, which hold only a few short headers or numbers.
 const MOST_CONTROL_BYTES: usize = 16 * 1024;
 
 const CONTROL: u32 = 0x8000_0000;
@@ -23,40 +23,39 @@ const HEADERS: u32 = 8;
 /// The flag of the sender's last frame of a stream.
 const FIN: u8 = 1;
 
-/// Why a connection was given up.
+/// A fatal connection error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(in super::super) enum SpdyError {
-    /// No client of ours sends so much.
+    /// Larger than any supported client sends.
     #[error("a SPDY frame or its headers are too large")]
     TooLarge,
-    /// Not compressed as agreed, or not a list.
-    #[error("the headers of a SPDY frame make no sense")]
+    /// Invalid compression or header list.
+    #[error("malformed SPDY frame headers")]
     Headers,
-    /// Another version, or too short for its type.
-    #[error("a SPDY frame makes no sense")]
+    /// Unsupported version, or too short for its type.
+    #[error("malformed SPDY frame")]
     Frame,
-    /// The connection broke.
     #[error("the SPDY connection broke")]
     Broken,
 }
 
-/// What the client says.
+/// A frame from the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// It opens a stream.
+    /// Opens a stream (SYN_STREAM).
     Open { stream: u32, headers: Headers, last: bool },
-    /// A part of a stream; a long frame comes in several. `last`: it says no more on this stream.
+    /// Stream data. A long frame is split into several parts. `last` is the FIN flag.
     Data { stream: u32, part: Bytes, last: bool },
-    /// It gives a stream up.
+    /// Resets a stream (RST_STREAM).
     Reset { stream: u32 },
-    /// To be sent back.
+    /// A ping to echo.
     Ping(u32),
 }
 
-/// Takes the client's bytes apart.
+/// Incremental frame decoder.
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
-    /// What has been read and not been understood yet.
+    /// Buffered input that is not decoded yet.
     pub(super) bytes: BytesMut,
     headers: HeaderReader,
     /// The data frame that is being read.
@@ -71,7 +70,7 @@ struct PartialData {
 }
 
 impl Decoder {
-    /// The next frame; `None` if more bytes are needed. After an error there is no other.
+    /// Returns the next frame, or `None` if more input is needed. Errors are fatal.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         loop {
             if let Some(rest) = self.data {
@@ -107,7 +106,7 @@ impl Decoder {
         }
     }
 
-    /// As much of a data frame as is there.
+    /// Returns the buffered part of a data frame.
     fn part(&mut self, rest: PartialData) -> Option<Frame> {
         if self.bytes.is_empty() {
             return None;
@@ -125,19 +124,19 @@ impl Decoder {
         };
         Ok(match kind {
             SYN_STREAM => {
-                // Behind the stream are another one and a priority, which mean nothing here.
+                // Skip the associated stream ID and the priority.
                 let headers = self.headers.read(body.get(10..).ok_or(SpdyError::Frame)?)?;
                 Some(Frame::Open { stream: number()?, headers, last })
             }
             SYN_REPLY | HEADERS => {
-                // Nobody wants them, but the next ones rest on them.
+                // The headers are unused, but later blocks depend on the compression state.
                 self.headers.read(body.get(4..).ok_or(SpdyError::Frame)?)?;
                 let stream = number()?;
                 last.then(|| Frame::Data { stream, part: Bytes::new(), last })
             }
             RST_STREAM => Some(Frame::Reset { stream: number()? }),
             PING => Some(Frame::Ping(number()?)),
-            // Settings, windows, and the announcement that the connection will be closed: it will.
+            // Ignore SETTINGS, WINDOW_UPDATE and GOAWAY.
             _ => None,
         })
     }
@@ -150,13 +149,12 @@ fn control(kind: u32, length: usize) -> BytesMut {
     frame
 }
 
-/// Accepts a stream, with no headers. `first`: it is the connection's first reply.
+/// Encodes a SYN_REPLY without headers. `first` marks the connection's first reply, which starts the zlib stream and names the dictionary.
 ///
-/// The block of headers is stored, not compressed, so that it needs nothing of those before; what stands in front of it
-/// begins the zlib stream and names the dictionary.
+/// The header block is stored uncompressed, so it needs no compression state.
 pub(super) fn reply(stream: u32, first: bool) -> Bytes {
     const BEGINNING: &[u8] = &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2];
-    // Four zeros (no pairs) in a stored block, and an empty one: all that was said can be read.
+    // A stored block with a zero pair count, then an empty block as a sync flush.
     const NO_HEADERS: &[u8] = &[0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
     let block = [if first { BEGINNING } else { &[] }, NO_HEADERS].concat();
     let mut frame = control(SYN_REPLY, 4 + block.len());
@@ -165,7 +163,7 @@ pub(super) fn reply(stream: u32, first: bool) -> Bytes {
     frame.freeze()
 }
 
-/// Refuses a stream that was opened.
+/// Encodes an RST_STREAM with REFUSED_STREAM.
 pub(super) fn refuse(stream: u32) -> Bytes {
     const REFUSED_STREAM: u32 = 3;
     let mut frame = control(RST_STREAM, 8);
@@ -181,7 +179,7 @@ pub(super) fn ping(id: u32) -> Bytes {
     frame.freeze()
 }
 
-/// Bytes of a stream, fewer than 16 MiB; `last`: there will be no more.
+/// Encodes a data frame of less than 16 MiB. `last` sets FIN.
 pub(super) fn data(stream: u32, bytes: &[u8], last: bool) -> Bytes {
     let mut frame = BytesMut::with_capacity(8 + bytes.len());
     frame.put_u32(stream);

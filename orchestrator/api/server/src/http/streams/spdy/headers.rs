@@ -1,4 +1,4 @@
-//! Headers of streams: name and value pairs, compressed as one zlib stream for the whole connection.
+//! SPDY header blocks: name-value pairs, compressed as one zlib stream per connection.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use flate2::{Decompress, FlushDecompress};
 use super::dictionary::DICTIONARY;
 use super::frame::SpdyError;
 
-/// A stream has three headers of a few letters; compression makes a thousand bytes of one, so what comes out is bounded.
+/// Limit on decompressed size. A stream has three short headers, but compression can expand input a thousandfold.
 const MOST_BYTES: usize = 8 * 1024;
 
-/// Names, in lower case as they have to be, and values.
+/// Header values by lowercase name.
 pub(in super::super) type Headers = BTreeMap<String, String>;
 
-/// What the client's headers have been so far, on which the next ones rest.
+/// Decompression state shared by a connection's header blocks.
 #[derive(Debug)]
 pub(super) struct HeaderReader(Decompress);
 
@@ -24,7 +24,7 @@ impl Default for HeaderReader {
 }
 
 impl HeaderReader {
-    /// Reads the next block. After an error no other can be read.
+    /// Decodes the next block. Errors are fatal.
     pub(super) fn read(&mut self, mut block: &[u8]) -> Result<Headers, SpdyError> {
         let mut plain = Vec::with_capacity(MOST_BYTES);
         while !block.is_empty() {
@@ -47,7 +47,7 @@ impl HeaderReader {
     }
 }
 
-/// A number of pairs, then each name and each value behind its length.
+/// Parses a pair count followed by length-prefixed names and values.
 fn parse(mut plain: &[u8]) -> Option<Headers> {
     let mut headers = Headers::new();
     for _ in 0..number(&mut plain)? {
@@ -76,7 +76,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// The client's end.
+    /// Client-side header encoder.
     pub(in super::super) struct HeaderWriter(Compress);
 
     impl Default for HeaderWriter {
@@ -105,7 +105,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn each_block_rests_on_those_before() {
+    fn blocks_share_compression_state() {
         let (mut writer, mut reader) = (HeaderWriter::default(), HeaderReader::default());
         for request in ["0", "1", "2"] {
             let headers = [("port", "8080"), ("requestid", request), ("streamtype", "error")];
@@ -115,14 +115,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused_before_it_fills_the_memory() {
+    fn decompression_bomb_is_rejected_early() {
         let bomb = HeaderWriter::default().compress(&vec![0; 10_000_000]);
         assert!(bomb.len() < 16 * 1024, "{}", bomb.len());
         assert_eq!(HeaderReader::default().read(&bomb), Err(SpdyError::TooLarge));
     }
 
     #[test]
-    fn lengths_that_lie_are_refused() {
+    fn invalid_lengths_are_rejected() {
         for plain in [
             &[][..],
             &[0, 0, 0, 1],

@@ -1,4 +1,4 @@
-//! A connection that speaks SPDY, and its streams.
+//! SPDY session: one connection and its streams.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::http::streams::multiplex::{self, Input, LINGER, Output, PIECE_BYTES, 
 use super::frame::{self, Decoder, Frame, SpdyError};
 use super::headers::Headers;
 
-/// Open at once; a forwarded connection takes two. With what may wait for each of them this bounds a client's memory.
+/// Maximum open streams; a forwarded connection uses two. With the per-stream queues, this bounds a client's memory.
 const MOST_STREAMS: usize = 512;
-/// Frames that wait for the connection, of all streams.
+/// Length of the outgoing frame queue shared by all streams.
 const FRAMES_WAITING: usize = 8;
 
 /// A stream that the client opened.
@@ -24,8 +24,7 @@ pub(in super::super) struct Stream {
     pub(in super::super) output: Output,
 }
 
-/// Serves a connection: `work` gets the streams as the client opens them. Ends with the client, or when `work` has ended and
-/// all that it said has been sent.
+/// Serves a connection, passing new streams to `work`. Returns when the client disconnects, or when `work` is done and its output is sent.
 pub(in super::super) async fn serve<S, W>(
     connection: S,
     work: impl FnOnce(mpsc::Receiver<Stream>) -> W,
@@ -38,7 +37,7 @@ where
     let (opened, streams) = mpsc::channel(1);
     let (frames, waiting) = mpsc::channel(FRAMES_WAITING);
     let work = work(streams);
-    // Both ends hold senders of frames; when they are dropped, the writer has an end.
+    // Both futures hold frame senders. The writer finishes once they are dropped.
     let both = async {
         tokio::select! {
             result = Incoming::new(opened, frames).take(&mut reader) => result,
@@ -46,14 +45,14 @@ where
         }
     };
     tokio::try_join!(both, write(writer, waiting))?;
-    // A connection that is closed with something unread takes back what was sent.
+    // Closing with unread input causes a TCP reset, which discards sent data.
     let mut nowhere = tokio::io::sink();
     let rest = tokio::io::copy(&mut reader, &mut nowhere);
     let _ = tokio::time::timeout(LINGER, rest).await;
     Ok(())
 }
 
-/// Sends frames until nobody can send any more, and then an end.
+/// Writes frames until all senders are dropped, then shuts down the writer.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::Receiver<Bytes>,
@@ -68,7 +67,7 @@ async fn write(
     writer.shutdown().await.map_err(broken)
 }
 
-/// What the client says, on its way to the streams.
+/// Dispatches client frames to streams.
 struct Incoming {
     opened: mpsc::Sender<Stream>,
     frames: mpsc::Sender<Bytes>,
@@ -83,7 +82,7 @@ impl Incoming {
         Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
     }
 
-    /// Never ends well: the client's end is an error too, so that nothing waits for it.
+    /// Reads frames. EOF is returned as an error too, so that nothing keeps waiting for the client.
     async fn take(mut self, reader: &mut (impl AsyncRead + Unpin)) -> Result<(), SpdyError> {
         let mut decoder = Decoder::default();
         loop {
@@ -102,7 +101,7 @@ impl Incoming {
         match frame {
             Frame::Open { stream, headers, last } => self.open(stream, headers, last).await?,
             Frame::Data { stream, part, last } => {
-                // What belongs to no stream was under way when the stream ended.
+                // Data for an unknown stream was in flight when the stream closed.
                 let Some(parts) = self.streams.get(&stream) else { return Ok(()) };
                 if !part.is_empty() {
                     let _ = parts.send(StreamChunk::Data(part)).await;
@@ -112,7 +111,7 @@ impl Incoming {
                 }
             }
             Frame::Reset { stream } => drop(self.streams.remove(&stream)),
-            // The client's own have odd numbers; others would be answers to ours.
+            // Client pings have odd IDs. Even IDs would be replies to the server's.
             Frame::Ping(id) if id % 2 == 1 => self.say(frame::ping(id)).await?,
             Frame::Ping(_) => {}
         }

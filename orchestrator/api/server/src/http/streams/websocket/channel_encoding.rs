@@ -1,25 +1,25 @@
-//! Messages that begin with the number of a channel: in bytes, or for those who cannot read these in letters.
+//! Framing of WebSocket channel messages, in binary or base64 text.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio_tungstenite::tungstenite::Message;
 
-/// How bytes of a channel become a message, and the other way round.
+/// The encoding of channel messages.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::http) enum ChannelEncoding {
     Binary,
-    /// The channel is a digit (or a letter that comes after them), and what follows it is in base64.
+    /// The channel is one ASCII character, counted from `0`, and the payload is base64.
     Base64,
 }
 
 impl ChannelEncoding {
-    /// As a protocol wants them: `v4.base64.channel.k8s.io`.
+    /// Returns the encoding of a subprotocol such as `v4.base64.channel.k8s.io`.
     pub(in crate::http) fn of(protocol: &str) -> Self {
         if protocol.contains("base64") { Self::Base64 } else { Self::Binary }
     }
 
-    /// A message of bytes that begin with their channel.
+    /// Encodes a message. The first byte is the channel.
     pub(in crate::http) fn write(self, bytes: impl Into<Bytes>) -> Message {
         let bytes = bytes.into();
         match (self, bytes.split_first()) {
@@ -31,7 +31,7 @@ impl ChannelEncoding {
         }
     }
 
-    /// The channel of a message, and what is said there; `None` for what is empty or makes no sense.
+    /// Returns a message's channel and payload, or `None` if it is empty or malformed.
     pub(in crate::http) fn read(self, message: &Bytes) -> Option<(u8, Bytes)> {
         let channel = *message.first()?;
         let bytes = message.slice(1..);
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_bytes_or_letters() {
+    fn messages_encode_as_binary_or_base64() {
         let foo = || Bytes::from_static(b"\x01foo\n");
         assert_eq!(ChannelEncoding::Binary.write(foo()), Message::Binary(foo()));
         assert_eq!(ChannelEncoding::Base64.write(foo()), Message::text("1Zm9vCg=="));

@@ -1,4 +1,4 @@
-//! What Kubernetes adds to a schema: the words that begin with `x-kubernetes-`.
+//! Validation of the `x-kubernetes-` extensions in a CRD schema.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::validation::{Path, Report, items, text};
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Of one place in the skeleton. `has_past`: whether it is known what a value there was before a change.
+/// Validates one node of the structural schema. `has_past` is whether a value there can be correlated with its old value.
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, schema: &Value, has_past: bool) {
     if schema[PRESERVE] == false {
         report.invalid(&path.child(PRESERVE), false, "must be true or undefined");
@@ -65,7 +65,7 @@ fn list(report: &mut Report, path: &Path<'_>, schema: &Value) {
         let detail = format!("cannot be nullable when {LIST_TYPE} is {kind}");
         report.forbidden(&item_path.child("nullable"), &detail);
     }
-    // Objects have parts unless they say otherwise, and lists have none.
+    // By default, objects are granular and lists are atomic.
     let with_parts = match text(item, "type") {
         "object" => Some(MAP_TYPE).filter(|_| item[MAP_TYPE] != "atomic"),
         _ => Some(LIST_TYPE).filter(|_| says(item, LIST_TYPE) && item[LIST_TYPE] != "atomic"),

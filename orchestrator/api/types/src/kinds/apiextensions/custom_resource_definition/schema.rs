@@ -1,11 +1,11 @@
-//! Which schemas a definition may have: structural ones (KEP-2335).
+//! Validation that CRD schemas are structural (KEP-2335).
 //!
 //! ```text
-//!   the skeleton: properties, items, additionalProperties     says what there is: every place has a type, and may have a default
-//!   below allOf, anyOf, oneOf, not                            only says which values are valid
+//!   the skeleton: properties, items, additionalProperties     declares fields: every node has a type and may have a default
+//!   under allOf, anyOf, oneOf, not                            only constrains values
 //! ```
 //!
-//! That the CEL of rules compiles is checked by the API, which has somebody to ask.
+//! CEL rules are compiled by the API server, which has access to the evaluator.
 
 use serde_json::{Value, json};
 
@@ -17,14 +17,14 @@ use crate::schema::structural::{
 };
 use crate::validation::{Path, Report, entries, items, text};
 
-/// What all patterns of a definition may take when they are compiled. Most take a few KiB each.
+/// Memory limit for all compiled patterns of a CRD. Most take a few KiB each.
 const PATTERNS_BYTES: usize = 32 << 20;
-/// No more is looked at of a definition with so many causes.
+/// Validation of a CRD stops after this many errors.
 const CAUSES_MAX: usize = 100;
 const UNSUPPORTED: [&str; 6] =
     ["$ref", "additionalItems", "definitions", "dependencies", "id", "patternProperties"];
 const LOGIC: [&str; 3] = ["allOf", "anyOf", "oneOf"];
-/// What only the skeleton says, with what it is elsewhere.
+/// Keywords allowed only in the structural skeleton, with the value that they must have elsewhere.
 const OF_SKELETON: [(&str, &str); 13] = [
     ("type", "empty"),
     ("title", "empty"),
@@ -40,7 +40,7 @@ const OF_SKELETON: [(&str, &str); 13] = [
     (MAP_TYPE, "undefined"),
     (RULES, "empty"),
 ];
-/// What could tie a status to the rest of its object, from which it is validated apart.
+/// Root keywords that could couple the status to the rest of the object, which is validated separately.
 const NOT_BESIDE_STATUS: [&str; 10] = [
     "allOf",
     "anyOf",
@@ -54,21 +54,21 @@ const NOT_BESIDE_STATUS: [&str; 10] = [
     MAP_TYPE,
 ];
 
-/// Validates the schemas of one definition.
+/// Validates the schemas of one CRD.
 #[derive(Default)]
 pub(super) struct Schemas {
     patterns: Patterns,
     pattern_bytes: usize,
 }
 
-/// Where in the skeleton a schema stands.
+/// A schema node's position in the structural skeleton.
 #[derive(Clone, Copy)]
 struct SchemaPosition {
-    /// As messages say it.
+    /// The position as worded in error messages.
     name: &'static str,
-    /// In what every object has: of the whole object, or of one in it.
+    /// Set within apiVersion, kind or metadata of the root object or of an embedded resource.
     in_head: Option<ObjectRoot>,
-    /// Whether it is known what the value was before a change.
+    /// Whether the value can be correlated with its old value.
     has_past: bool,
 }
 
@@ -104,7 +104,7 @@ impl Schemas {
         self.anywhere(report, path, schema);
         types(report, path, schema, place);
         extensions::validate(report, path, schema, place.has_past);
-        // Both forms in which an integer or a string may be spelled out.
+        // Allow both ways of spelling out int-or-string.
         let either = json!([{"type": "integer"}, {"type": "string"}]);
         each_alternative(path, schema, &mut |path, nested| match path {
             Path::Index(Path::Child(_, "anyOf"), _) if schema["anyOf"] == either => {}
@@ -199,18 +199,18 @@ impl Schemas {
             Ok(regex) if is_new => self.pattern_bytes += regex.memory_usage(),
             Ok(_) => {}
             Err(why) => {
-                // It may have failed for its size, which takes as long to find out.
+                // The pattern may have hit the size limit, which costs as much time as compiling a large one.
                 self.pattern_bytes += PATTERNS_BYTES / 4;
                 let detail = format!("must be a valid regular expression, but isn't: {why}");
                 return report.invalid(path, text, &detail);
             }
         }
         if self.pattern_bytes > PATTERNS_BYTES {
-            report.forbidden(path, "the patterns of this definition together are too large");
+            report.forbidden(path, "the compiled patterns of this CRD together are too large");
         }
     }
 
-    /// A default is a value that an object could have: nothing of it is pruned, and it is valid.
+    /// Checks that a default is valid and has no fields that would be pruned.
     fn default_value(
         &mut self,
         report: &mut Report,
@@ -233,7 +233,7 @@ impl Schemas {
     }
 }
 
-/// The schema of what a path leads to: `.a.b`, `.a['b.c']`.
+/// Returns the schema at a field path such as `.a.b` or `.a['b.c']`.
 pub(super) fn resolve<'a>(mut schema: &'a Value, mut path: &str) -> Option<&'a Value> {
     while !path.is_empty() {
         let name;
@@ -250,7 +250,7 @@ pub(super) fn resolve<'a>(mut schema: &'a Value, mut path: &str) -> Option<&'a V
     Some(schema)
 }
 
-/// Whether a word is there, and is more than Go leaves out.
+/// Whether a keyword is set to a value that Go's omitempty would keep.
 pub(super) fn says(schema: &Value, word: &str) -> bool {
     match &schema[word] {
         Value::Null | Value::Bool(false) => false,
@@ -261,7 +261,7 @@ pub(super) fn says(schema: &Value, word: &str) -> bool {
     }
 }
 
-/// The type of a schema must be this one.
+/// Requires a schema to have the given type.
 pub(super) fn must_be(
     report: &mut Report,
     path: &Path<'_>,
@@ -339,7 +339,8 @@ fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosi
     }
 }
 
-/// What the alternatives of the whole object speak of is in the skeleton. As in Kubernetes, those further down are not asked.
+/// Checks that fields used in the root's allOf, anyOf, oneOf and not are declared in the skeleton. As in Kubernetes, deeper ones are not
+/// checked.
 fn named_in_skeleton(
     report: &mut Report,
     (path, skeleton): (&Path<'_>, &Value),

@@ -23,7 +23,7 @@ fn plain() -> Value {
     crd(json!({"type": "object", "properties": {"size": {"type": "integer"}}}))
 }
 
-/// The same with another value at a path of names and numbers.
+/// Replaces the value at a path of field names and indexes.
 fn with(mut crd: Value, path: &str, value: &Value) -> Value {
     let place = path.split('/').fold(&mut crd, |place, step| match step.parse::<usize>() {
         Ok(index) => &mut place[index],
@@ -37,7 +37,7 @@ fn assert_cause(found: &[String], beginning: &str) {
     assert!(found.iter().any(|it| it.starts_with(beginning)), "{beginning}: {found:#?}");
 }
 
-/// Each case is the schema of a spec, and how a cause goes on behind its path.
+/// Each case is a spec schema and the expected error text after its path.
 fn assert_refused(cases: &Value) {
     for case in cases.as_array().expect("cases") {
         let expected = format!("{SCHEMA}.properties[spec]{}", case[1].as_str().expect("a cause"));
@@ -46,7 +46,7 @@ fn assert_refused(cases: &Value) {
 }
 
 #[test]
-fn names_versions_and_conversion_are_checked() {
+fn crd_names_versions_and_conversion_are_validated() {
     assert_eq!(causes(plain()), [""; 0]);
     let webhook = |client: Value| json!({"strategy": "Webhook", "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]}});
     let service = json!({"service": {"name": "a", "namespace": "b", "path": "/convert"}});
@@ -82,7 +82,7 @@ fn names_versions_and_conversion_are_checked() {
 }
 
 #[test]
-fn the_parts_of_a_version_are_checked() {
+fn crd_version_fields_are_validated() {
     for (path, value, cause) in [
         ("name", json!("V1"), "name: Invalid"),
         ("schema", json!({}), "schema.openAPIV3Schema: Required"),
@@ -141,7 +141,7 @@ fn the_parts_of_a_version_are_checked() {
 }
 
 #[test]
-fn a_schema_has_to_be_structural() {
+fn crd_schema_must_be_structural() {
     let (text, either) =
         (json!({"type": "string"}), json!([{"type": "integer"}, {"type": "string"}]));
     for good in [
@@ -168,7 +168,7 @@ fn a_schema_has_to_be_structural() {
 }
 
 #[test]
-fn lists_have_keys_that_items_have_and_rules_have_their_places() {
+fn crd_list_map_keys_and_cel_rules_are_validated() {
     let item = json!({"type": "object", "properties": {"a": {"type": "string"}}});
     let keyed = |keys: Value| json!({"type": "array", "items": item, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": keys});
     let ruled = |rule: Value| json!({"type": "string", "x-kubernetes-validations": [rule]});
@@ -192,7 +192,7 @@ fn lists_have_keys_that_items_have_and_rules_have_their_places() {
 }
 
 #[test]
-fn a_version_that_objects_were_stored_in_stays_until_somebody_says_that_none_is_left() {
+fn crd_version_cannot_be_removed_while_in_stored_versions() {
     let definition = &of("CustomResourceDefinition").definition;
     let change = |old: &Value, path: &str, value: Value| {
         let mut new = with(old.clone(), path, &value);

@@ -1,4 +1,4 @@
-//! Which definitions may be stored: names, versions, conversion. Their schemas are in [`super::schema`].
+//! Validation of CRD names, versions and conversion settings. Schemas are validated in [`super::schema`].
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use crate::schema::structural::is_bounded;
 use crate::validation::{Path, Report, items, text};
 use crate::{kinds, names, table};
 
-/// Who makes a kind in one of Kubernetes' groups says here who has agreed.
+/// Annotation that records the API approval of a CRD in a Kubernetes-owned group.
 const APPROVAL: &str = "api-approved.kubernetes.io";
-/// Each is a row of discovery and a document. Kinds have a handful.
+/// Each version adds a discovery entry and a document. Real CRDs have only a few.
 const VERSIONS_MAX: usize = 100;
 const SELECTABLE_MAX: usize = 8;
 const WARNING_BYTES: usize = 256;
-/// An object that is scaled gets a level for each.
+/// Scaling creates one level of nesting for each path segment.
 const PATH_NAMES_MAX: usize = 32;
 
 pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
@@ -28,7 +28,7 @@ pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
         return;
     }
     approval(report, crd, old);
-    // What was taken once stays good: a definition can always lose its finalizers.
+    // An unchanged spec is not revalidated, so that a CRD's finalizers can always be removed.
     if old.is_some_and(|old| old["spec"] == *spec) {
         return;
     }
@@ -54,7 +54,7 @@ pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
     stored_versions(report, crd);
 }
 
-/// Those of the names of a kind that are there.
+/// Validates the CRD names that are set.
 pub(super) fn kind_names(report: &mut Report, path: &Path<'_>, given: &Value) {
     for field in ["plural", "singular", "kind", "listKind"] {
         let (path, name) = (path.child(field), text(given, field));
@@ -90,7 +90,7 @@ fn immutable(report: &mut Report, path: &Path<'_>, spec: &Value, old: &Value) {
     let (before, names) = (&old["spec"], path.child("names"));
     report.immutable(&path.child("group"), &spec["group"], &before["group"]);
     report.immutable(&names.child("plural"), &spec["names"]["plural"], &before["names"]["plural"]);
-    // Until then there are no objects, and a kind whose name is taken can be given another.
+    // Before the CRD is established it has no objects, so a conflicting kind can still be renamed.
     if table::condition(old, "Established") == Some(true) {
         report.immutable(&path.child("scope"), &spec["scope"], &before["scope"]);
         report.immutable(&names.child("kind"), &spec["names"]["kind"], &before["names"]["kind"]);
@@ -274,14 +274,15 @@ fn stored_versions(report: &mut Report, crd: &Value) {
     for (index, stored) in list_at(crd, &["status", "storedVersions"]).iter().enumerate() {
         if !versions.iter().any(|version| version["name"] == *stored) {
             let detail = format!(
-                "missing from spec.versions; {stored} was a storage version, and must stay until all objects are rewritten and it is taken from status.storedVersions"
+                "missing from spec.versions; {stored} was a storage version, and must remain until all objects are \
+                 migrated and it is removed from status.storedVersions"
             );
             report.invalid(&status.child("storedVersions").index(index), stored.clone(), &detail);
         }
     }
 }
 
-/// A text that must be there, and be one of these.
+/// Requires a string that is one of `supported`.
 fn word(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
     if value.as_str().is_none_or(str::is_empty) {
         report.required(path, "");

@@ -1,5 +1,5 @@
-//! Version 1, which knows one metric and no behaviour. What it cannot say travels in an annotation, so that a client which reads and
-//! writes back loses nothing.
+//! Conversion of HorizontalPodAutoscaler to and from autoscaling/v1, which has one metric and no behavior. The other fields are carried in
+//! an annotation, so that read-modify-write loses nothing.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -8,20 +8,20 @@ use super::cpu_at;
 use crate::k8s::api::autoscaling::v2::{HorizontalPodAutoscalerBehavior, MetricSpec};
 use crate::object::{annotation, child_mut, list_at, map_of, set_annotation};
 
-/// That annotation. It is never stored.
+/// The annotation that carries the v2-only fields. It is never stored.
 pub(super) const REST: &str = "podium.dev/autoscaling-v2";
 
 const TARGET: &str = "targetCPUUtilizationPercentage";
 const CURRENT: &str = "currentCPUUtilizationPercentage";
 
-/// What it holds. No schema looks into annotations, so these types have to.
+/// The annotation's content. Schemas do not cover annotations, so these types validate it.
 #[derive(Serialize, Deserialize)]
 struct V2Fields {
     metrics: Vec<MetricSpec>,
     behavior: Option<HorizontalPodAutoscalerBehavior>,
 }
 
-/// The place and the per cent of the metric that version 1 knows.
+/// The index and percentage of the CPU utilization metric, the only one in v1.
 fn cpu(metrics: &[Value], side: &str) -> Option<(usize, Value)> {
     let sources = metrics.iter().map(|metric| &metric["resource"]).enumerate();
     let mut of_cpu = sources.filter(|(_, source)| source["name"] == "cpu");
@@ -52,7 +52,7 @@ pub(super) fn from_v2(stored: &Value) -> Value {
     object
 }
 
-/// An annotation that cannot be read stays, and is refused.
+/// An unparsable annotation is left in place, and validation rejects it.
 pub(super) fn to_v2(given: &Value) -> Value {
     let mut object = given.clone();
     map_of(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v2"));
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_client_changes_its_one_metric_and_leaves_the_rest() {
+    fn v1_update_changes_cpu_target_and_preserves_v2_fields() {
         let memory =
             json!({"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}});
         let spec = |percent: i32| {

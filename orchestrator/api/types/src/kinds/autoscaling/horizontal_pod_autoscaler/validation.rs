@@ -1,4 +1,4 @@
-//! What an autoscaler may ask for.
+//! HorizontalPodAutoscaler validation.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::{names, quantity};
 
 pub(super) fn autoscaler(report: &mut Report, object: &Value) {
     if let Some(rest) = annotation(object, REST) {
-        let detail = "must be what the server has written, and only in autoscaling/v1";
+        let detail = "must keep the value set by the server, and is allowed only in autoscaling/v1";
         report.invalid(&Path::Root.child("metadata").child("annotations").key(REST), rest, detail);
     }
     let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
@@ -65,7 +65,7 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     amount(report, &path, target, "averageValue");
 }
 
-/// A metric that another server is asked for. Its names become parts of a path.
+/// Validates a custom or external metric. Its names become URL path segments.
 fn of_others(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
     let (within, metric) = (path.child("metric"), &source["metric"]);
     report.name(&within.child("name"), &metric["name"], names::path_segment);

@@ -1,17 +1,17 @@
-//! Some of the indexes of a Job, written as `1,3-5,7`.
+//! Sets of Job completion indexes, written as `1,3-5,7`.
 
 use std::fmt;
 use std::ops::Range;
 
-/// A set of indexes. It costs what its text does, however many they are.
+/// A set of indexes. Its memory use is proportional to its text form, not to the number of indexes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Indexes {
-    /// In order; none is empty, and none touches the next.
+    /// Sorted, non-empty and non-adjacent ranges.
     runs: Vec<Range<u32>>,
 }
 
 impl Indexes {
-    /// `None` if the text is anything but indexes and ranges of them that rise.
+    /// Returns `None` unless the text is a list of indexes and ranges in increasing order.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut set = Self::default();
@@ -26,31 +26,27 @@ impl Indexes {
         Some(set)
     }
 
-    /// How many there are.
     #[must_use]
     pub fn count(&self) -> usize {
         self.runs.iter().map(ExactSizeIterator::len).sum()
     }
 
-    /// One more than the largest.
+    /// The largest index plus one.
     #[must_use]
     pub fn end(&self) -> u32 {
         self.runs.last().map_or(0, |run| run.end)
     }
 
-    /// Whether this is one of them.
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
         let place = self.runs.partition_point(|run| run.end <= index);
         self.runs.get(place).is_some_and(|run| run.start <= index)
     }
 
-    /// Adds one.
     pub fn insert(&mut self, index: u32) {
         self.add(index..index.saturating_add(1));
     }
 
-    /// Those that are in this set or in the other.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut runs: Vec<&Range<u32>> = self.runs.iter().chain(&other.runs).collect();
@@ -60,14 +56,14 @@ impl Indexes {
         both
     }
 
-    /// Those below `end`.
+    /// The subset of indexes below `end`.
     #[must_use]
     pub fn below(&self, end: u32) -> Self {
         let runs = self.runs.iter().map(|run| run.start..run.end.min(end));
         Self { runs: runs.filter(|run| !run.is_empty()).collect() }
     }
 
-    /// The indexes below `end` that are not among these, the lowest first.
+    /// The indexes below `end` that are not in the set, in increasing order.
     pub fn missing(&self, end: u32) -> impl Iterator<Item = u32> {
         let starts = [0].into_iter().chain(self.runs.iter().map(|run| run.end));
         let ends = self.runs.iter().map(|run| run.start).chain([end]);
@@ -106,7 +102,7 @@ mod tests {
     use super::Indexes;
 
     #[test]
-    fn only_what_rises_is_read() {
+    fn indexes_parse_only_in_increasing_order() {
         assert_eq!(Indexes::parse("0,1,3-4,5,9").expect("a set").to_string(), "0,1,3-5,9");
         for wrong in ["1,", "3,1", "1-3,2", "3-1", "-1", "a", "0-4294967295"] {
             assert_eq!(Indexes::parse(wrong), None, "{wrong}");
@@ -115,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn indexes_are_a_set(some in prop::collection::vec(0_u32..30, 0..40), end in 0_u32..35) {
+        fn indexes_behave_like_a_set(some in prop::collection::vec(0_u32..30, 0..40), end in 0_u32..35) {
             let mut halves = [Indexes::default(), Indexes::default()];
             some.iter().enumerate().for_each(|(place, index)| halves[place % 2].insert(*index));
             let (set, model) = (halves[0].union(&halves[1]), BTreeSet::from_iter(some));

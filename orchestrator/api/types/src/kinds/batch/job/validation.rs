@@ -1,4 +1,4 @@
-//! Which Jobs may be stored.
+//! Job validation.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::selector::LabelSelector;
 use crate::validation::{Path, Report, items, text};
 use crate::{defaults, workload};
 
-/// Kubernetes' bounds. They keep a status, which lists indexes, within what an object may weigh.
+/// Kubernetes' limits. They keep the status, which lists indexes, within the object size limit.
 const MOST_INDEXES_AT_ONCE: i64 = 100_000;
 const MOST_RULES: usize = 20;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
@@ -48,7 +48,7 @@ pub(super) fn job(report: &mut Report, job: &Value) {
     spec(report, &path, selector.as_ref(), wish);
 }
 
-/// The spec of a Job with its defaults, wherever it stands.
+/// Validates a defaulted Job spec at any path.
 pub(crate) fn spec(
     report: &mut Report,
     path: &Path<'_>,
@@ -110,7 +110,7 @@ fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// Looks at a rule of a spec.
+/// Validates one policy rule of a Job spec.
 type Check = fn(&mut Report, &Path<'_>, &Value, &Value);
 
 fn rules(report: &mut Report, path: &Path<'_>, spec: &Value, (policy, check): (&str, Check)) {
@@ -178,7 +178,7 @@ fn success_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value
         match Indexes::parse(text).filter(|set| (1..=most).contains(&i64::from(set.end()))) {
             Some(set) => most = i64::try_from(set.count()).unwrap_or(most),
             None => {
-                let detail = "must be indexes below .spec.completions in rising order, as 1,3-5,7";
+                let detail = "must be indexes below .spec.completions in increasing order, such as 1,3-5,7";
                 report.invalid(&path.child("succeededIndexes"), text, detail);
             }
         }
@@ -201,7 +201,7 @@ pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
         }
         spec
     });
-    // Indexes may come and go while all of them run at once.
+    // Elastic Indexed Jobs: completions may change while it equals parallelism.
     let is_elastic = is_indexed(&new) && new["completions"] == new["parallelism"];
     let size = (!is_elastic).then_some("completions");
     for field in FIXED.into_iter().chain(["template"]).chain(size) {
@@ -209,7 +209,7 @@ pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// Takes out of a template what those who queue Jobs change before they let one run.
+/// Removes the template fields that Job queue controllers change before they resume a Job.
 fn forget_placement(template: &mut Value) {
     map_of(template).remove("metadata");
     let spec = child_mut(map_of(template), "spec");

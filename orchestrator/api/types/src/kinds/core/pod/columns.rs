@@ -1,4 +1,4 @@
-//! The row of a pod. Its status is one word for the whole: the first thing that is in the way, if anything is.
+//! The table row for `kubectl get pods`. The status column shows the first blocking state, if there is one.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -61,7 +61,7 @@ impl Summary {
         summary
     }
 
-    /// Says whether init containers are still at work, and at which.
+    /// Adds the init containers to the summary. Returns whether initialization is still in progress.
     fn add_init_containers(&mut self, pod: &Value) -> bool {
         let containers = list_at(pod, &["spec", "initContainers"]);
         let sidecar = |name: Option<&str>| {
@@ -102,7 +102,7 @@ impl Summary {
             break;
         }
         if !initializing {
-            // Those of init containers that are done are of no interest any more.
+            // Restarts of completed init containers no longer count.
             self.restarts = sidecar_restarts;
         }
         initializing

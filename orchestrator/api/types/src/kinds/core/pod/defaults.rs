@@ -1,4 +1,4 @@
-//! Pods, and templates of pods.
+//! Defaulting of pods and pod templates.
 
 use serde_json::{Map, Value, json};
 
@@ -6,12 +6,12 @@ use crate::defaults::{absent, each, nonzero, text};
 use crate::object::{child_mut, map_of};
 use crate::quantity;
 
-/// Read by owner and nobody's to write but the owner: `0644`.
+/// Default file mode, `0644`: writable only by the owner.
 const VOLUME_MODE: i64 = 0o644;
 const TOKEN_SECONDS: i64 = 3600;
 const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// A pod itself: what a template has, and what only shows when the pod is made of it.
+/// Applies the template defaults, plus those that apply only to actual pods.
 pub(super) fn pod(object: &mut Value) {
     let spec = child_mut(map_of(object), "spec");
     pod_spec(spec);
@@ -68,7 +68,7 @@ fn pod_spec(spec: &mut Map<String, Value>) {
     }
 }
 
-/// `serviceAccount` is the old name of `serviceAccountName`; both are always given.
+/// Keeps `serviceAccountName` and its deprecated alias `serviceAccount` in sync.
 fn one_service_account(spec: &mut Map<String, Value>) {
     let named = |field: &str| {
         spec.get(field).filter(|name| name.as_str().is_some_and(|name| !name.is_empty())).cloned()
@@ -108,7 +108,7 @@ fn container(container: &mut Map<String, Value>) {
     }
 }
 
-/// A moving tag is pulled every time; a fixed one, or a digest, once.
+/// The default pull policy: Always for an explicit or implied latest tag, and IfNotPresent for any other tag or a digest.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) =
         image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
@@ -180,7 +180,7 @@ fn downward_items(downward: &mut Map<String, Value>) {
     }
 }
 
-/// A field of the pod, or a resource of a container: as it is written, in whole units.
+/// Defaults the apiVersion of a field reference, and the divisor of a resource reference to whole units.
 fn references(source: &mut Map<String, Value>) {
     if let Some(Value::Object(field)) = source.get_mut("fieldRef") {
         text(field, "apiVersion", "v1");
@@ -209,7 +209,7 @@ fn round_resources(resources: &mut Map<String, Value>) {
     }
 }
 
-/// Amounts of resources have no more than three decimal places.
+/// Rounds resource quantities up to three decimal places.
 fn round_up(amounts: &mut Map<String, Value>) {
     for amount in amounts.values_mut() {
         if let Some(exact) = quantity::of(amount) {

@@ -1,4 +1,4 @@
-//! The annotations by which a pod says how long its containers wait in a crash loop.
+//! Pod annotations that configure the CrashLoopBackOff restart delay.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use serde_json::Value;
 use crate::object::annotation;
 use crate::validation::{Path, Report};
 
-/// The first wait, which doubles with each crash.
+/// The initial delay, which doubles with each crash.
 pub const FIRST: &str = "podium.dev/restart-delay-seconds";
-/// The longest wait.
+/// The maximum delay.
 pub const LONGEST: &str = "podium.dev/restart-delay-max-seconds";
 
-/// What is to run more seldom than once in an hour is a CronJob.
+/// Anything that should run less than once an hour belongs in a CronJob.
 const MOST_SECONDS: u64 = 3600;
 
-/// The value of either annotation. It is never zero: each start costs the node a write to its disk, and the store a status.
+/// Parses either annotation. Zero is invalid, because each start costs a disk write on the node and a status write in the store.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let seconds = text.parse::<u64>().ok()?;
     (1..=MOST_SECONDS).contains(&seconds).then(|| Duration::from_secs(seconds))
 }
 
-/// Those of the pod or template at `path`.
+/// Validates the annotations of the pod or template at `path`.
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, pod: &Value) {
     let metadata = path.child("metadata");
     let path = metadata.child("annotations");

@@ -1,4 +1,5 @@
-//! The parts of a pod's spec that have paths, and so rights, of their own. Whatever else is sent there stays as it is stored.
+//! Pod subresources that update part of the spec (resize and ephemeralcontainers), each with its own permissions. Changes to other fields
+//! are ignored.
 
 use serde_json::Value;
 
@@ -9,7 +10,7 @@ use crate::schema::without_zeros;
 use crate::strategy::keep;
 use crate::validation::items;
 
-/// Makes of what was sent the stored pod with this part changed.
+/// Replaces the submitted pod with the stored pod plus the subresource's changes.
 pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
     if part != EPHEMERAL_CONTAINERS && part != RESIZE {
         return;
@@ -36,13 +37,13 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
     *new = changed;
 }
 
-/// The spec of a pod, without what clients may say or leave out as they like.
+/// The pod's spec without zero values, which clients may send or omit.
 pub(super) fn said(pod: &Value) -> Value {
     let kind = Kind::built_in("", "v1", "Pod");
     without_zeros(&kind.schema, pod)["spec"].clone()
 }
 
-/// The stored container with the size that was sent. One that the pod does not have is left for validation to refuse.
+/// Returns the stored container with the submitted resources. An unknown container is passed through for validation to reject.
 fn resized(sent: &Value, stored: &[Value]) -> Value {
     let mut container = stored.iter().find(|it| it["name"] == sent["name"]).unwrap_or(sent).clone();
     for field in ["resources", "resizePolicy"] {

@@ -1,4 +1,4 @@
-//! Pods, and templates of pods.
+//! Validation of pods and pod templates.
 
 mod pvcs;
 mod container;
@@ -34,14 +34,14 @@ pub(super) fn pod(report: &mut Report, object: &Value) {
     restart_delay::validate(report, &root, object);
 }
 
-/// A template of pods.
+/// Validates a pod template.
 pub(crate) fn template(report: &mut Report, path: &Path<'_>, template: &Value) {
     spec(report, &path.child("spec"), &template["spec"]);
     ephemeral::none(report, &path.child("spec"), &template["spec"]);
     restart_delay::validate(report, path, template);
 }
 
-/// The spec of a pod or of a template.
+/// Validates the spec of a pod or a template.
 fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let volumes = volume::volumes(report, &path.child("volumes"), spec);
     container::containers(report, path, spec, &volumes);
@@ -145,7 +145,7 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// A search path is a domain, in which underscores may be, or the root.
+/// A DNS search path must be the root or a domain. Underscores are allowed.
 fn search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
     let paths: Vec<&str> = searches.iter().filter_map(Value::as_str).collect();
     if paths.join(" ").len() > 2048 {
@@ -159,7 +159,7 @@ fn search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
     }
 }
 
-/// It is the whole of the name that the kernel is told (KEP-4762).
+/// Validates hostnameOverride, which becomes the entire kernel hostname (KEP-4762).
 fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let Some(name) = spec["hostnameOverride"].as_str() else { return };
     let path = path.child("hostnameOverride");
@@ -174,7 +174,7 @@ fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.reasons(&path, name, names::dns_subdomain(name));
 }
 
-/// A namespace is the pod's own or the node's, and a pod with users of its own could do nothing in one of the node's.
+/// A Linux namespace is either the pod's or the host's. A pod with its own user namespace would have no privileges in a host namespace.
 fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if spec["shareProcessNamespace"] == true && spec["hostPID"] == true {
         let detail = "may not be set together with `hostPID`";
@@ -187,7 +187,7 @@ fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// Ids of the users and groups that containers run as.
+/// Validates the pod security context, including user and group IDs.
 fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
     for field in ["runAsUser", "runAsGroup", "fsGroup"] {
         identity(report, &path.child(field), &context[field]);
@@ -242,7 +242,7 @@ fn profile(report: &mut Report, path: &Path<'_>, profile: &Value) {
     report.ratcheted().not_yet_if_set(path, profile, "localhostProfile");
 }
 
-/// What would change how the pod runs, and is not done yet.
+/// Rejects unimplemented fields that would change how the pod runs.
 fn not_yet(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for field in ["resourceClaims", "resources", "schedulingGroup", "evictionResponders"] {
         report.not_yet_if_set(path, spec, field);

@@ -1,4 +1,4 @@
-//! What the server gave to a Service stays, if the client leaves it out: its cluster addresses and node ports.
+//! Preservation of a Service's allocated cluster IPs and node ports when an update omits them.
 
 use serde_json::{Map, Value, json};
 
@@ -28,7 +28,7 @@ pub(super) fn keep_allocated(new: &mut Value, old: &Value) {
     }
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
     if has_ports(&new_kind) && has_ports(&old_kind) {
-        // Who wants none given takes one away by leaving it out.
+        // With node port allocation disabled, omitting a node port releases it.
         if spec.get("allocateLoadBalancerNodePorts") != Some(&json!(false))
             || new_kind == "NodePort"
         {

@@ -1,4 +1,4 @@
-//! The row of a Service.
+//! The table row for `kubectl get services`.
 
 use jiff::Timestamp;
 use serde_json::Value;

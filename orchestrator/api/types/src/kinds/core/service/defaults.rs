@@ -1,4 +1,4 @@
-//! Services.
+//! Service defaulting.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! The ways to a Service from outside the cluster: external addresses, a balancer's, and which fields go with them.
+//! Defaulting and validation of a Service's external access fields: externalIPs and LoadBalancer settings.
 
 use std::net::IpAddr;
 
@@ -8,13 +8,13 @@ use crate::names;
 use crate::object::{at, child_mut, i64_at, list_at, map_of};
 use crate::validation::{Path, Report, items, text};
 
-/// What `spec.loadBalancerSourceRanges` was before it was a field.
+/// The legacy annotation form of `spec.loadBalancerSourceRanges`.
 pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 const HEALTH_PORT: &str = "healthCheckNodePort";
 const BALANCED: &str = "may only be used when `type` is 'LoadBalancer'";
 
-/// A range of clients, as Services write them: spaces around it do not count.
+/// Parses a client source range, ignoring surrounding spaces.
 #[must_use]
 pub fn source_range(text: &str) -> Option<(IpAddr, u8)> {
     let (address, prefix) = text.trim().split_once('/')?;
@@ -22,7 +22,7 @@ pub fn source_range(text: &str) -> Option<(IpAddr, u8)> {
     (prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
 }
 
-/// Whether a Service with this `spec` has a port on which nodes tell its balancer whether they have endpoints.
+/// Whether this `spec` needs a health check node port, on which nodes report local endpoints to the load balancer.
 #[must_use]
 pub fn needs_health_port(spec: &Value) -> bool {
     is_balanced(spec) && spec["externalTrafficPolicy"] == "Local"
@@ -37,7 +37,7 @@ fn is_reached_from_outside(spec: &Value) -> bool {
     is_balanced(spec) || spec["type"] == "NodePort" || has_addresses
 }
 
-/// What the Service no longer has a use for goes, unless the client has just written it; the health port stays while it is needed.
+/// Clears fields that no longer apply to the Service, unless this update changes them. Keeps the health check node port while it is needed.
 pub(super) fn follow_type(new: &mut Value, old: &Value) {
     let (spec, old_spec) = (at(new, &["spec"]), at(old, &["spec"]));
     let (is_balanced, has_health_port) = (is_balanced(spec), needs_health_port(spec));
@@ -61,7 +61,7 @@ pub(super) fn follow_type(new: &mut Value, old: &Value) {
     }
 }
 
-/// An address of a balancer is one that packets come with, unless it says otherwise.
+/// Defaults the ipMode of load balancer IPs to VIP: packets arrive addressed to that IP.
 pub(super) fn default_modes(object: &mut Value) {
     let points = object.pointer_mut("/status/loadBalancer/ingress").and_then(Value::as_array_mut);
     let points = points.into_iter().flatten().filter_map(Value::as_object_mut);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_a_balancer_is_refused_without_one() {
+    fn load_balancer_fields_are_rejected_on_other_service_types() {
         for (field, value) in [
             (HEALTH_PORT, json!(30_000)),
             ("loadBalancerSourceRanges", json!([" 192.0.2.0/24", "::/0"])),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_health_port_stays_while_it_is_needed_and_addresses_go_with_the_type() {
+    fn update_keeps_needed_health_port_and_type_change_clears_ingress() {
         let old = json!({
             "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", HEALTH_PORT: 30_000, "allocateLoadBalancerNodePorts": true},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});

@@ -1,5 +1,5 @@
-//! That a Service's families and cluster addresses fit each other (KEP-563). Which it gets is the API's business, which knows the
-//! cluster's.
+//! Dual-stack validation of a Service's IP families and cluster IPs (KEP-563). The API server, which knows the cluster's families, assigns
+//! them.
 
 use std::net::IpAddr;
 

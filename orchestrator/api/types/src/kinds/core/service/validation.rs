@@ -1,4 +1,4 @@
-//! Services.
+//! Service validation.
 
 use std::net::IpAddr;
 
@@ -154,7 +154,7 @@ fn one_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Va
     port_or_name(report, &path.child("targetPort"), &port["targetPort"]);
 }
 
-/// A port of a container, by number or by name.
+/// Validates a container port given by number or name.
 pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
     match port {
         Value::String(name) => report.reasons(path, name, names::port_name(name)),
@@ -169,7 +169,7 @@ pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
     }
 }
 
-/// Addresses that a Service has been given stay, as long as it has a type that uses them.
+/// Assigned cluster IPs are immutable while the Service's type uses them.
 pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let kind = |object| text(at(object, &["spec"]), "type").to_owned();

@@ -1,25 +1,25 @@
-//! Addresses of one family that follow each other.
+//! Contiguous IP address ranges of an AddressPool.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// See the module. Both ends belong to it.
+/// An inclusive range of IP addresses of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressRange {
     first: IpAddr,
     last: IpAddr,
 }
 
-/// Not a span.
+/// A string is not a valid address range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "must be an address, two of one family with '-' between them and the lower first, or a network such as 192.0.2.128/28"
+    "must be an IP address, an ascending range FIRST-LAST of one IP family, or a CIDR such as 192.0.2.128/28"
 )]
 pub struct SpanError;
 
 impl AddressRange {
-    /// All addresses of the network that is written as `192.0.2.0/24`; host bits may be set.
+    /// Parses a CIDR such as `192.0.2.0/24` into all its addresses. Host bits may be set.
     #[must_use]
     pub fn network(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/')?;
@@ -31,7 +31,8 @@ impl AddressRange {
         Some(Self { first: like(address, bits & !hosts), last: like(address, bits | hosts) })
     }
 
-    /// Of a network, what hosts may have: not its first address, nor the broadcast of IPv4. One of two addresses has neither (RFC 3021).
+    /// The host addresses of a network, excluding the network address and the IPv4 broadcast address. A two-address network has neither
+    /// (RFC 3021).
     #[must_use]
     pub fn hosts(self) -> Self {
         if self.size() <= 2 {
@@ -44,37 +45,34 @@ impl AddressRange {
         }
     }
 
-    /// Its lowest address.
     #[must_use]
     pub fn first(self) -> IpAddr {
         self.first
     }
 
-    /// How many addresses it has.
+    /// The number of addresses.
     #[must_use]
     pub fn size(self) -> u128 {
         bits(self.last).saturating_sub(bits(self.first)).saturating_add(1)
     }
 
-    /// Whether it has this one.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         (self.first..=self.last).contains(&address)
     }
 
-    /// Whether the two share an address.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// Its addresses, the lowest first.
+    /// Iterates over the addresses in ascending order.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
         (bits(self.first)..=bits(self.last)).map(move |bits| like(self.first, bits))
     }
 }
 
-/// As a pool writes it; of a network it is the [`AddressRange::hosts`].
+/// Parses an AddressPool entry. A CIDR yields its [`AddressRange::hosts`].
 impl FromStr for AddressRange {
     type Err = SpanError;
 
@@ -103,7 +101,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// The address with these bits, of the family of another.
+/// Converts `bits` to an address of the same family as `family`.
 fn like(family: IpAddr, bits: u128) -> IpAddr {
     match family {
         IpAddr::V4(_) => Ipv4Addr::from_bits(u32::try_from(bits).unwrap_or(u32::MAX)).into(),
@@ -116,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_is_what_hosts_may_have_of_what_is_written() {
+    fn address_range_parses_to_usable_host_addresses() {
         for (text, read, size) in [
             ("192.0.2.7", "192.0.2.7-192.0.2.7", 1),
             ("192.0.2.250 - 192.0.3.1", "192.0.2.250-192.0.3.1", 8),
@@ -135,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn families_share_nothing() {
+    fn ipv4_and_ipv6_ranges_never_overlap() {
         let [v4, v6] = ["0.0.0.0/0", "::/0"].map(|it| AddressRange::network(it).expect("a network"));
         assert!(!v4.overlaps(v6) && !v6.contains(v4.first()) && v6.overlaps(v6));
     }

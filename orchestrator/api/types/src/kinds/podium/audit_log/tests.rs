@@ -3,7 +3,7 @@ use serde_json::json;
 use crate::kinds::podium::identity_provider::tests::refused;
 
 #[test]
-fn an_audit_log_is_refused_by_the_field_that_is_wrong() {
+fn audit_log_validation_names_the_invalid_field() {
     let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "Metadata"}]});
     let spec = json!({"policy": policy, "machineLog": true});
     let refused = |place, value| refused("AuditLog", spec.clone(), place, value);

@@ -4,7 +4,7 @@ use crate::kinds;
 use crate::schema::{FieldValidation, check};
 use crate::validation::create;
 
-/// The fields for which a spec is refused in which one place has another value.
+/// Returns the invalid fields of `spec` after setting one field path to `value`.
 pub(crate) fn refused(kind: &str, mut spec: Value, place: &str, value: Value) -> Vec<String> {
     *place.split('.').fold(&mut spec, |at, field| &mut at[field]) = value;
     let kind = kinds::of_kind("podium.dev", "v1", kind).expect("served");
@@ -15,7 +15,7 @@ pub(crate) fn refused(kind: &str, mut spec: Value, place: &str, value: Value) ->
 }
 
 #[test]
-fn a_provider_is_refused_by_the_field_that_is_wrong_or_not_there_yet() {
+fn identity_provider_rejects_invalid_and_unsupported_fields() {
     let spec = json!({
         "issuer": {"url": "https://id.example.com/realm", "audiences": ["podium"]},
         "claimMappings": {"username": {"claim": "email", "prefix": ""}},

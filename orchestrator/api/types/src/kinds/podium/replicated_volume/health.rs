@@ -1,27 +1,27 @@
-//! How a volume and its copies stand, in the words that people are told: by claims' conditions, by metrics and by `podium volumes`.
+//! User-facing health states of a replicated volume and its replicas, shown in PVC conditions, metrics and `podium volumes`.
 
 use serde::Serialize;
 
 use super::{CopyOrder, ReplicatedVolume};
 use crate::kinds::podium::allotment::AllotmentPhase;
 
-/// How a volume stands.
+/// The health of a replicated volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum VolumeHealth {
-    /// No copy has been made yet.
+    /// No replica has been created yet.
     Making,
-    /// As many copies as it should have are in sync, on machines that are there.
+    /// The desired number of replicas are in sync on available machines.
     Protected,
-    /// Fewer are, and at least one.
+    /// At least one available replica is in sync, but fewer than desired.
     Degraded,
-    /// None is: nobody can open it.
+    /// No available replica is in sync, so the volume cannot be opened.
     Closed,
-    /// Its copies are ordered to be erased.
+    /// The replicas are marked for erasure.
     Erasing,
 }
 
 impl VolumeHealth {
-    /// `is_there`: whether the machine of this name is.
+    /// `is_there` reports whether the named machine is available.
     pub fn of(volume: &ReplicatedVolume, is_there: impl Fn(&str) -> bool) -> Self {
         match volume.in_sync().filter(|copy| is_there(&copy.node_name)).count() {
             _ if volume.spec.erase => Self::Erasing,
@@ -33,27 +33,26 @@ impl VolumeHealth {
     }
 }
 
-/// How one copy stands, as far as the record knows: that of a machine which has just died may still be in sync.
+/// A replica's recorded health. A replica on a machine that has just failed may still show as in sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum CopyStanding {
-    /// It has all that was acknowledged.
+    /// The replica has all acknowledged writes.
     InSync,
-    /// What it lacks is being copied to it.
+    /// The replica is being resynchronized.
     Syncing,
-    /// It has been in sync.
+    /// The replica was in sync and has fallen behind.
     Stale,
-    /// It never has, and is not being filled yet.
+    /// The replica has never been in sync, and its initial sync has not started.
     New,
-    /// Its node cannot make it.
+    /// The node cannot create the replica.
     Refused,
-    /// Its file is gone.
+    /// The replica's file is missing.
     Lost,
-    /// It is ordered to be erased.
+    /// The replica is marked for erasure.
     Erasing,
 }
 
 impl CopyStanding {
-    /// Of one of the volume's copies.
     #[must_use]
     pub fn of(volume: &ReplicatedVolume, copy: &CopyOrder) -> Self {
         let status = volume.status.copy(copy.id);

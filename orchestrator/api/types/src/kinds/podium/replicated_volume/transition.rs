@@ -1,7 +1,8 @@
-//! Which changes of a ReplicatedVolume are legal: of its order by anybody, of its record by a node. The API refuses all others.
+//! Legal state transitions of a ReplicatedVolume: spec updates by any client and status updates by a node. The API server rejects all
+//! others.
 //!
-//! A node whose copy is not in sync can make itself neither writer nor in sync, and says nothing of the others. Whether a writer tells
-//! the truth about its kernel, nobody can check.
+//! A node with an out-of-sync replica cannot promote itself, mark itself in sync or change other replicas' status. A primary's reports
+//! about its kernel state cannot be verified.
 
 use std::collections::BTreeSet;
 
@@ -11,30 +12,30 @@ use super::{
 };
 use crate::kinds::podium::allotment::AllotmentPhase;
 
-/// Whether `node` may turn the record of `old` into `new`.
+/// Checks whether `node` may change the status of `old` to `new`.
 ///
 /// # Errors
-/// Why not, to follow the node's name.
+/// The reason, phrased to follow the node's name.
 pub fn check_record(
     old: &ReplicatedVolume,
     node: &str,
     new: &ReplicatedVolumeStatus,
 ) -> Result<(), &'static str> {
-    let me = old.spec.copy_on(node).ok_or("has no copy of this volume")?.id;
+    let me = old.spec.copy_on(node).ok_or("has no replica of this volume")?.id;
     let ids: BTreeSet<CopyId> = new.copies.iter().map(|it| it.id).collect();
     let is_ordered = |id: &CopyId| old.spec.copy(*id).is_some();
     let named = ids.len() == new.copies.len() && ids.iter().all(is_ordered);
-    require(named, "can only tell of the copies that are ordered, once each")?;
+    require(named, "can only report the replicas in the spec, once each")?;
     let step = Transition { old, new, me };
     step.check_writer()?;
     step.check_in_sync()?;
     old.spec.copies.iter().try_for_each(|copy| step.check_copy(copy.id))
 }
 
-/// Whether the order may be `new`.
+/// Checks whether the spec may be set to `new`.
 ///
 /// # Errors
-/// The field of the spec, and why not.
+/// The offending spec field and the reason.
 pub fn check_order(
     old: Option<&ReplicatedVolume>,
     new: &ReplicatedVolumeSpec,
@@ -44,33 +45,33 @@ pub fn check_order(
     let numbered = ids.iter().all(|id| (1..=new.last_copy).contains(id));
     let apart = ids.len() == new.copies.len() && nodes.len() == ids.len() && !nodes.contains("");
     require(numbered, ("copies", "an id must be between 1 and spec.lastCopy"))?;
-    require(apart, ("copies", "each must have an id and a nodeName of its own"))?;
+    require(apart, ("copies", "each replica must have a unique id and nodeName"))?;
     let Some(old) = old else { return Ok(()) };
     let spec = &old.spec;
     require(new.block == spec.block, ("block", "may not change"))?;
     require(new.source == spec.source, ("source", "may not change"))?;
     require(new.bytes >= spec.bytes, ("bytes", "may not be lowered"))?;
     require(new.last_copy >= spec.last_copy, ("lastCopy", "may not be lowered"))?;
-    require(new.erase || !spec.erase, ("erase", "may not be taken back"))?;
+    require(new.erase || !spec.erase, ("erase", "may not be unset"))?;
     let lasting = new.copies.iter().all(|copy| match spec.copy(copy.id) {
         Some(was) => was.node_name == copy.node_name && (copy.erase || !was.erase),
         None => copy.id > spec.last_copy,
     });
-    require(lasting, ("copies", "an id is given once, and keeps its nodeName and its erase"))?;
-    // One whose file is missing may find it again, so it is kept as long as there is no better one.
+    require(lasting, ("copies", "an id may not be reused, its nodeName may not change, and its erase may not be unset"))?;
+    // A missing file may reappear, so its replica is kept unless a better one exists.
     let mut marked = spec.members().filter(|it| old.status.in_sync.contains(&it.id));
     let kept = match old.in_sync().next() {
         Some(_) => old.in_sync().any(|it| new.is_member(it.id)),
         None => marked.all(|it| new.is_member(it.id)),
     };
-    require(kept || new.erase, ("copies", "the last copy that is in sync may not be given up"))
+    require(kept || new.erase, ("copies", "the last in-sync replica may not be removed"))
 }
 
 fn require<E>(holds: bool, otherwise: E) -> Result<(), E> {
     if holds { Ok(()) } else { Err(otherwise) }
 }
 
-/// One change of the record, by the node of the copy `me`.
+/// One status update by the node of the replica `me`.
 struct Transition<'a> {
     old: &'a ReplicatedVolume,
     new: &'a ReplicatedVolumeStatus,
@@ -107,18 +108,18 @@ impl Transition<'_> {
         if self.takes() {
             let next = old.epoch.checked_add(1) == Some(new.epoch);
             let taken = next && new.writer == Some(self.me) && !new.open;
-            require(taken, "can only begin the next epoch, as its writer, and closed")?;
+            require(taken, "can only start the next epoch, as its primary and with the volume closed")?;
             let may = self.old.is_in_sync(self.me) || self.accepts_loss();
-            return require(may, "can not take the volume: its copy is not in sync");
+            return require(may, "cannot become the primary: its replica is not in sync");
         }
         if !self.writes() {
             let same = (old.writer, old.open, old.serving) == (new.writer, new.open, new.serving);
-            return require(same && (old.bytes == new.bytes || self.founds()), "is not the writer");
+            return require(same && (old.bytes == new.bytes || self.founds()), "is not the primary");
         }
         let stays = new.writer == old.writer && (new.open || !old.open);
-        require(stays || (new.writer.is_none() && !new.open), "can only let go of the volume")?;
+        require(stays || (new.writer.is_none() && !new.open), "can only release the volume")?;
         let alone = self.is_alone() && self.old.is_in_sync(self.me);
-        require(old.open || !new.open || alone, "can only open with its own copy alone in sync")
+        require(old.open || !new.open || alone, "can only open the volume when its own replica is the only one in sync")
     }
 
     fn check_in_sync(&self) -> Result<(), &'static str> {
@@ -126,19 +127,19 @@ impl Transition<'_> {
         if self.accepts_loss() {
             let mut others = new.copies.iter().filter(|it| it.id != self.me);
             let anew = self.is_alone() && others.all(|it| !it.was_in_sync);
-            return require(anew, "can only accept a loss if all other copies begin anew");
+            return require(anew, "can only accept data loss if all other replicas are reset for a full resync");
         }
         let has_it_open = self.writes() && new.open;
         for &id in new.in_sync.difference(&old.in_sync) {
             let joined = has_it_open && old.copy(id).lag.joining && self.old.spec.is_member(id);
             let founds = id == self.me && self.founds();
-            require(joined || founds, "can not call a copy in sync that it has not joined")?;
+            require(joined || founds, "cannot mark a replica as in sync without resynchronizing it")?;
         }
         let is_member = |id: &&CopyId| self.old.spec.is_member(**id);
         for &id in old.in_sync.difference(&new.in_sync).filter(is_member) {
-            require(has_it_open || id == self.me, "can not call another copy stale")?;
+            require(has_it_open || id == self.me, "cannot mark another replica as stale")?;
             let remains = self.old.in_sync().any(|it| new.in_sync.contains(&it.id));
-            require(remains, "can not call the last copy in sync stale")?;
+            require(remains, "cannot mark the last in-sync replica as stale")?;
         }
         Ok(())
     }
@@ -146,28 +147,28 @@ impl Transition<'_> {
     fn check_copy(&self, id: CopyId) -> Result<(), &'static str> {
         let (was, is) = (self.old.status.copy(id), self.new.copy(id));
         let earned = !is.was_in_sync || was.was_in_sync || self.new.in_sync.contains(&id);
-        require(earned, "can not say that a copy has been in sync")?;
+        require(earned, "cannot mark a replica as previously in sync")?;
         let joins = is.lag.joining && !was.lag.joining;
-        require(!joins || (self.writes() && self.new.open), "can not join a copy")?;
+        require(!joins || (self.writes() && self.new.open), "cannot start a resync unless it is the primary of the open volume")?;
         if id == self.me {
-            // It may have lost what the writer takes for written.
+            // After a reboot, the replica may have lost writes that the primary considers complete.
             let counts = self.old.status.in_sync.contains(&id) || was.lag.joining;
-            return require(!counts || is.boot == was.boot, "has rebooted, and is not yet stale");
+            return require(!counts || is.boot == was.boot, "has rebooted, and its replica is not yet marked stale");
         }
-        require(said(was) == said(is), "can not speak for another copy")?;
+        require(said(was) == said(is), "cannot change the self-reported status of another replica")?;
         if !self.writes() {
             let same = (&was.offer, &was.snapshot, was.was_in_sync, &was.lag)
                 == (&is.offer, &is.snapshot, is.was_in_sync, &is.lag);
-            return require(same, "is not the writer");
+            return require(same, "is not the primary");
         }
         let detached = is.snapshot.as_ref().is_some_and(|it| it.phase == SnapshotPhase::Detached);
         let withdrawn = is.offer.is_none() || is.offer == was.offer;
         let allowed = withdrawn && (detached || is.snapshot == was.snapshot);
-        require(allowed, "can not speak for another copy")
+        require(allowed, "cannot change the self-reported status of another replica")
     }
 }
 
-/// What only a copy's own node says.
+/// The status fields that only a replica's own node may set.
 fn said(copy: &CopyStatus) -> (Option<AllotmentPhase>, u64, &str, bool, &str) {
     (copy.phase, copy.bytes, &copy.message, copy.wanted, &copy.boot)
 }

@@ -1,5 +1,5 @@
-//! Random objects, and the bodies in which a client sends them. That clients number fields as we do is shown with bodies that kubectl and
-//! helm have sent, in the tests of the API.
+//! Generator of random objects and their protobuf bodies. The API server's tests verify the field numbers against bodies captured from
+//! kubectl and Helm.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -39,7 +39,7 @@ fn bytes(field: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     [&varint(u64::from(field) << 3 | 2), &varint(content.len() as u64), content].concat()
 }
 
-/// What comes next, and in how many schemas of a custom kind it stands.
+/// The RNG state and the current nesting depth of CRD schemas.
 struct Generator(u64, usize);
 
 impl Generator {
@@ -100,7 +100,7 @@ impl Generator {
         }
     }
 
-    /// Lists and maps are their field once for each item.
+    /// Lists and maps repeat their field once per item.
     fn field(&mut self, shape: &FieldType, at: u8) -> (Value, Vec<u8>) {
         let places = 0..=self.roll().rem_euclid(2);
         let (value, parts): (Value, Vec<Vec<u8>>) = match shape {

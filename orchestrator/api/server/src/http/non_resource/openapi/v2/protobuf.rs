@@ -1,6 +1,6 @@
-//! The document in protobuf: the messages of `openapiv2/OpenAPIv2.proto` (gnostic), as far as there is something to say in them.
+//! Protobuf encoding of the OpenAPI v2 document: the needed subset of `openapiv2/OpenAPIv2.proto` (gnostic).
 //!
-//! A message whose field comes several times is all of them joined, so paths and definitions are written one by one.
+//! Protobuf merges repeated occurrences of a message field, so paths and definitions are written one by one.
 
 use podium_types::openapi::each_definition;
 use podium_types::protobuf::Message;
@@ -28,12 +28,12 @@ pub(super) fn document(resources: &Resources) -> Vec<u8> {
 
 /// Values of the document as fields of a message.
 trait Values {
-    /// Nothing for what is no text, or an empty one.
+    /// Writes a string field. Skips empty strings and other types.
     fn text(&mut self, field: u32, value: &Value);
     fn texts(&mut self, field: u32, value: &Value);
     fn flag(&mut self, field: u32, value: &Value);
     fn double(&mut self, field: u32, value: &Value);
-    /// What begins with `x-`.
+    /// Writes the `x-` vendor extensions.
     fn extensions(&mut self, field: u32, object: &Map<String, Value>);
 }
 
@@ -77,7 +77,7 @@ fn named(name: &str, value: &Message) -> Message {
     entry
 }
 
-/// `Any`: a value in YAML, of which JSON is a part.
+/// `Any`: a YAML value. JSON is valid YAML.
 fn any(value: &Value) -> Message {
     let mut any = Message::default();
     any.bytes(2, value.to_string().as_bytes());
@@ -128,7 +128,7 @@ fn schema(schema: &Value) -> Message {
     message
 }
 
-/// What values a schema allows.
+/// Writes a schema's value constraints.
 fn bound(message: &mut Message, name: &str, value: &Value) {
     const AMOUNTS: [(&str, u32); 6] = [
         ("maxLength", 11),
@@ -201,7 +201,7 @@ fn parameters(message: &mut Message, field: u32, parameters: &Value) {
             own.text(2, &parameter["in"]);
             own.text(3, &parameter["description"]);
             own.text(4, &parameter["name"]);
-            // One in a query can say that it may be empty, so its next fields are one further on.
+            // Query parameters have an extra `allowEmptyValue` field, which shifts later field numbers by one.
             let (kind, later) = if place == Some("path") { (4, 0) } else { (3, 1) };
             own.text(5 + later, &parameter["type"]);
             own.flag(19 + later, &parameter["uniqueItems"]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_texts_are_written_as_protobuf_has_them() {
+    fn numbers_and_strings_use_protobuf_encoding() {
         let mut message = Message::default();
         message.number(1, 150);
         message.text(2, &json!("testing"));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_has_its_fields_its_type_and_its_marks() {
+    fn schema_encodes_properties_type_and_extensions() {
         let written = schema(&json!({
             "type": "object", "properties": {"a": {"$ref": "#/definitions/A"}}, "x-m": [1], "maxItems": 3,
         }));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patch_names_its_parameters_where_kubectl_looks_for_them() {
+    fn patch_parameters_are_where_kubectl_expects_them() {
         let written = path_item(&json!({
             "patch": {"parameters": [{"name": "dryRun", "in": "query"}]},
             "parameters": [{"name": "n", "in": "path", "required": true}],

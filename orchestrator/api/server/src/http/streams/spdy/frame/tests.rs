@@ -8,7 +8,7 @@ use super::super::dictionary::DICTIONARY;
 use super::super::headers::tests::HeaderWriter;
 use super::*;
 
-/// The client's end.
+/// Client-side frame encoder.
 #[derive(Default)]
 pub(in crate::http) struct Encoder(HeaderWriter);
 
@@ -27,12 +27,12 @@ pub(in crate::http) fn reset(stream: u32) -> Vec<u8> {
     refuse(stream).to_vec()
 }
 
-/// Bytes on a stream, and perhaps its end.
+/// Encodes a data frame, optionally with FIN.
 pub(in crate::http) fn send(stream: u32, bytes: &[u8], last: bool) -> Vec<u8> {
     data(stream, bytes, last).to_vec()
 }
 
-/// What the server says on its streams until each of `ends` has ended.
+/// Collects server output until every stream in `ends` has finished.
 pub(in crate::http) async fn hear(
     connection: &mut (impl AsyncRead + Unpin),
     ends: &[u32],
@@ -56,7 +56,7 @@ pub(in crate::http) async fn hear(
     heard
 }
 
-/// What frames say, with the parts of data joined.
+/// Decodes frames, merging consecutive data parts.
 fn said(decoder: &mut Decoder, frames: &mut Vec<Frame>) -> Result<(), SpdyError> {
     while let Some(frame) = decoder.next()? {
         let joined = match (frames.last_mut(), &frame) {
@@ -131,7 +131,7 @@ fn encode(sayings: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
 
 proptest! {
     #[test]
-    fn frames_say_the_same_however_their_bytes_arrive(sayings in sayings(), piece in 1usize..400) {
+    fn decoding_is_independent_of_chunking(sayings in sayings(), piece in 1usize..400) {
         let (bytes, expected) = encode(&sayings);
         let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
         for piece in bytes.chunks(piece) {
@@ -142,14 +142,14 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_are_too_strange(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let mut decoder = Decoder::default();
         decoder.bytes.extend_from_slice(&bytes);
         let _ = said(&mut decoder, &mut Vec::new());
     }
 
     #[test]
-    fn a_byte_that_was_changed_is_an_error_or_another_frame(
+    fn corrupted_byte_yields_an_error_or_another_frame(
         sayings in sayings(), at in any::<prop::sample::Index>(), byte in any::<u8>(),
     ) {
         let (mut bytes, _) = encode(&sayings);

@@ -3,7 +3,7 @@ use tokio::io::{DuplexStream, duplex};
 use super::super::frame::tests::{Encoder, reset};
 use super::*;
 
-/// A client's end of a connection on which every stream repeats what it hears.
+/// Returns the client side of a connection whose streams echo their input.
 fn client() -> (DuplexStream, tokio::task::JoinHandle<Result<(), SpdyError>>) {
     let (here, there) = duplex(64);
     let repeat = |mut opened: mpsc::Receiver<Stream>| async move {
@@ -17,7 +17,7 @@ fn client() -> (DuplexStream, tokio::task::JoinHandle<Result<(), SpdyError>>) {
                     stream.output.send(&part).await.expect("sent");
                 }
                 stream.output.finish().await;
-                // Its place is free again.
+                // The stream's slot is free again.
             });
         }
     };
@@ -33,7 +33,7 @@ async fn expect(client: &mut DuplexStream, frames: &[Bytes]) {
 }
 
 #[tokio::test]
-async fn streams_are_apart_and_all_is_sent_before_the_end() {
+async fn streams_are_independent_and_flushed_before_close() {
     let (mut client, served) = client();
     let mut encoder = Encoder::default();
     let say = async |client: &mut DuplexStream, bytes: &[u8]| {
@@ -56,7 +56,7 @@ async fn streams_are_apart_and_all_is_sent_before_the_end() {
 }
 
 #[tokio::test]
-async fn a_stream_too_many_is_refused_and_one_given_up_makes_room() {
+async fn excess_stream_is_refused_until_one_is_reset() {
     let (client, _served) = client();
     let (mut reader, mut writer) = split(client);
     let most = MOST_STREAMS as u32;
@@ -79,10 +79,10 @@ async fn a_stream_too_many_is_refused_and_one_given_up_makes_room() {
         read(&mut reader, frame::reply(2 * index + 1, index == 0)).await;
     }
     read(&mut reader, frame::refuse(2 * most + 1)).await;
-    // The stream's user notices, and says its end.
+    // The stream's handler sees the reset and sends FIN.
     read(&mut reader, frame::data(1, b"", true)).await;
     let (mut writer, mut encoder) = write.await.expect("written");
-    // The end was sent before the place was given back, so the first one may still come too early.
+    // FIN is sent before the slot is released, so the first attempt may still be refused.
     let mut stream = 2 * most + 3;
     loop {
         writer.write_all(&encoder.open(stream, &[("kind", "echo")])).await.expect("sent");
@@ -102,7 +102,7 @@ async fn a_stream_too_many_is_refused_and_one_given_up_makes_room() {
 }
 
 #[tokio::test]
-async fn nonsense_ends_the_connection() {
+async fn malformed_input_closes_the_connection() {
     let (mut client, served) = client();
     client.write_all(b"\xff\xff\xff\xff\xff\0\0\0").await.expect("sent");
     assert_eq!(served.await.expect("no panic"), Err(SpdyError::Frame));

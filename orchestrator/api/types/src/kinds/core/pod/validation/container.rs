@@ -1,4 +1,4 @@
-//! Containers of a pod.
+//! Validation of a pod's containers.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use crate::object::{at, bool_at, i64_at};
 use crate::quantity::{self, Quantity};
 use crate::validation::{Path, Report, entries, items, text};
 
-/// Names of resources without a prefix that containers may ask for.
+/// The unprefixed resource names that containers may request.
 const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// All containers of a pod: each for itself, and what must be unique among them.
+/// Validates each container, and the fields that must be unique across containers.
 pub(super) fn containers(
     report: &mut Report,
     path: &Path<'_>,
@@ -147,7 +147,7 @@ fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: 
     }
 }
 
-/// The address of the host from which a port is led to a pod. The kernel leads nothing away from IPv6's loopback.
+/// Validates a port's hostIP. The kernel cannot forward traffic from the IPv6 loopback address.
 fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
     match address.parse::<std::net::IpAddr>() {
         Ok(address) if address.is_loopback() && address.is_ipv6() => report.not_yet(path),
@@ -158,7 +158,7 @@ fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
     }
 }
 
-/// A port of the host can be taken once.
+/// Rejects duplicate host ports.
 fn host_ports(report: &mut Report, list: &Path<'_>, containers: &[Value]) {
     let mut taken: Vec<String> = Vec::new();
     for (index, container) in containers.iter().enumerate() {
@@ -206,7 +206,7 @@ fn resources(report: &mut Report, path: &Path<'_>, resources: &Value) {
 }
 
 fn exceeds(report: &mut Report, path: &Path<'_>, name: &str, request: Quantity, limit: Quantity) {
-    // What is handed out in whole pieces cannot be promised to more than one.
+    // Extended resources cannot be overcommitted.
     if name.contains('/') && request != limit {
         let detail = format!("must be equal to {name} limit of {limit}");
         report.invalid(path, request.to_string(), &detail);

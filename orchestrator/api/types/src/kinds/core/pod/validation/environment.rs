@@ -1,11 +1,11 @@
-//! Environment variables of a container.
+//! Validation of a container's environment variables.
 
 use serde_json::Value;
 
 use crate::names;
 use crate::validation::{Path, Report, items, text};
 
-/// Fields of a pod that can stand in a variable.
+/// Pod fields that the downward API exposes as environment variables.
 const FIELDS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
@@ -17,7 +17,7 @@ const FIELDS: [&str; 9] = [
     "status.podIP",
     "status.podIPs",
 ];
-/// Resources of a container that can stand in a variable.
+/// Container resources that the downward API exposes as environment variables.
 const RESOURCES: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -68,7 +68,7 @@ fn value_from(report: &mut Report, path: &Path<'_>, value: &str, source: &Value)
     }
 }
 
-/// A field of the pod; `subscripts` are the maps of which one entry can be named: `metadata.labels['a']`.
+/// Validates a fieldRef. `subscripts` lists the maps that can be indexed, as in `metadata.labels['a']`.
 pub(super) fn field_reference(
     report: &mut Report,
     path: &Path<'_>,

@@ -1,4 +1,4 @@
-//! Containers that are added to a pod to debug it (KEP-277). They reserve nothing, serve nothing, and run once.
+//! Validation of ephemeral debug containers (KEP-277). They reserve no resources, expose no ports and run once.
 
 use serde_json::Value;
 
@@ -6,7 +6,8 @@ use super::super::subresources::said;
 use crate::validation::{Path, Report, items, text};
 
 const LIST: &str = "ephemeralContainers";
-/// None ever goes, and each takes 500 bytes of the status: these are half of what a node may write.
+/// Ephemeral containers are never removed, and each adds 500 bytes to the status. This many use half of the status size that a node may
+/// write.
 const MOST: usize = 64;
 const NOT_THEIRS: [&str; 9] = [
     "lifecycle",
@@ -20,15 +21,15 @@ const NOT_THEIRS: [&str; 9] = [
     "startupProbe",
 ];
 
-/// A new pod has none, and neither has a template.
+/// Rejects ephemeral containers in a new pod or a template.
 pub(in super::super) fn none(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if !items(spec, LIST).is_empty() {
-        let detail = "can only be added to a pod that exists, by pods/ephemeralcontainers";
+        let detail = "can only be added to an existing pod, through pods/ephemeralcontainers";
         report.forbidden(&path.child(LIST), detail);
     }
 }
 
-/// Those that a pod has stay as they are.
+/// Rejects changes to existing ephemeral containers.
 pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     let (new, old) = (said(new), said(old));
     if items(&new, LIST).len() > MOST {
@@ -40,7 +41,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// What holds for one of them beyond the rules of all containers; `targets` are the pod's own.
+/// Applies the rules specific to ephemeral containers. `targets` are the names of the pod's regular containers.
 pub(super) fn container(report: &mut Report, path: &Path<'_>, item: &Value, targets: &[&str]) {
     let detail = "may not be set for ephemeral containers";
     for field in NOT_THEIRS.into_iter().filter(|field| says_something(&item[*field])) {

@@ -1,4 +1,4 @@
-//! Probes and lifecycle hooks of a container.
+//! Validation of container probes and lifecycle hooks.
 
 use serde_json::Value;
 
@@ -7,11 +7,11 @@ use crate::names;
 use crate::object::i64_at;
 use crate::validation::{Path, Report, items, text};
 
-/// Linux's, without `SIG`, and without the real-time ones between the first and the last.
+/// Linux signal names without `SIG`. Of the real-time signals, only the first and last are listed.
 const SIGNALS: &str = "ABRT ALRM BUS CHLD CONT FPE HUP ILL INT IO KILL PIPE PROF PWR QUIT RTMAX RTMIN SEGV STKFLT STOP SYS TERM TRAP \
     TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
-/// Those of a container that goes on running.
+/// Validates the probes and hooks of a long-running container.
 pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value) {
     for field in ["livenessProbe", "readinessProbe", "startupProbe"] {
         probe(report, &path.child(field), &container[field], field != "readinessProbe");
@@ -19,7 +19,7 @@ pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value) {
     lifecycle(report, &path.child("lifecycle"), &container["lifecycle"]);
 }
 
-/// `fails_once`: a probe that ends the container succeeds after one success.
+/// `fails_once` marks a probe whose failure kills the container. Its success threshold must be 1.
 fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, fails_once: bool) {
     if probe.is_null() {
         return;
@@ -63,7 +63,7 @@ fn lifecycle(report: &mut Report, path: &Path<'_>, lifecycle: &Value) {
         report.invalid(
             &path.child("stopSignal"),
             name,
-            "must name a signal, as SIGQUIT or SIGRTMIN+3",
+            "must name a signal, such as SIGQUIT or SIGRTMIN+3",
         );
     }
 }
@@ -75,7 +75,7 @@ fn is_signal(name: &str) -> bool {
     }
 }
 
-/// Exactly one of the given ways to ask.
+/// Requires exactly one of the given handler types.
 fn handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds: &[&str]) {
     let mut found = false;
     for kind in kinds {

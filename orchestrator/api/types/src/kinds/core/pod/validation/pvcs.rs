@@ -1,4 +1,4 @@
-//! Volumes of a pod that claims or drivers stand behind, and those of them that containers get as devices.
+//! Validation of a pod's PVC, generic ephemeral and inline CSI volumes, and of its raw block devices.
 
 use serde_json::Value;
 
@@ -7,12 +7,12 @@ use crate::kinds::storage::csi_driver;
 use crate::names;
 use crate::validation::{Path, Report, entries, items, metadata, text};
 
-/// The source `persistentVolumeClaim`.
+/// Validates a `persistentVolumeClaim` source.
 pub(super) fn named(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.name(&path.child("claimName"), &source["claimName"], names::path_segment);
 }
 
-/// The source `ephemeral`.
+/// Validates an `ephemeral` source.
 pub(super) fn made(report: &mut Report, path: &Path<'_>, source: &Value) {
     let (path, template) = (path.child("volumeClaimTemplate"), &source["volumeClaimTemplate"]);
     if template.is_null() {
@@ -29,7 +29,7 @@ pub(super) fn made(report: &mut Report, path: &Path<'_>, source: &Value) {
     validate_spec(report, &path.child("spec"), &template["spec"]);
 }
 
-/// The source `csi`.
+/// Validates a `csi` source.
 pub(super) fn inline(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.name(&path.child("driver"), &source["driver"], csi_driver::name_reasons);
     let (path, secret) = (path.child("nodePublishSecretRef"), &source["nodePublishSecretRef"]);
@@ -38,7 +38,7 @@ pub(super) fn inline(report: &mut Report, path: &Path<'_>, source: &Value) {
     }
 }
 
-/// The `volumeDevices` of all containers.
+/// Validates the `volumeDevices` of all containers.
 pub(super) fn devices(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for (index, container) in items(spec, list).iter().enumerate() {

@@ -1,4 +1,4 @@
-//! How the size of a pod's containers may change while it runs (KEP-1287).
+//! Validation of in-place pod resize (KEP-1287).
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::validation::{Path, Report, items, text};
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
-/// The `resizePolicy` of a container in a pod with this spec.
+/// Validates the `resizePolicy` of a container in a pod with this spec.
 pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value, spec: &Value) {
     let list = path.child("resizePolicy");
     let mut named = BTreeSet::new();
@@ -29,7 +29,7 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value, sp
     }
 }
 
-/// A pod in the place of the stored one, by `pods/resize`.
+/// Validates an update through `pods/resize`.
 pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     let path = Path::Root.child("spec");
     if runs_on_older_node(old) {
@@ -73,7 +73,7 @@ fn container(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value, las
     }
 }
 
-/// A node that can resize says what it has set aside. One that cannot would show the new size, and keep the old one.
+/// Detects a node without resize support by its missing allocatedResources. Such a node would report the new size but keep the old one.
 fn runs_on_older_node(pod: &Value) -> bool {
     items(&pod["status"], "containerStatuses").iter().any(|status| {
         status["allocatedResources"].is_null()

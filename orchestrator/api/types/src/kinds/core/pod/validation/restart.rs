@@ -1,4 +1,4 @@
-//! What one container says of its restarts, in the place of its pod (KEP-5307).
+//! Validation of per-container restart policies and rules, which override the pod's (KEP-5307).
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
         let policies = ["Always", "OnFailure", "Never"];
         report.one_of(&path.child("restartPolicy"), &container["restartPolicy"], &policies);
     } else if !rules.is_empty() {
-        report.required(&path.child("restartPolicy"), "it decides where no rule does");
+        report.required(&path.child("restartPolicy"), "must be set when restartPolicyRules is set; it applies when no rule matches");
     }
     let list = path.child("restartPolicyRules");
     if rules.len() > MOST_RULES {

@@ -1,4 +1,4 @@
-//! Where a pod may run.
+//! Validation of pod scheduling constraints: tolerations, affinity and topology spread.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use crate::names;
 use crate::object::{at, i64_at};
 use crate::validation::{Path, Report, items, selector, text};
 
-/// For each, the scheduler may have to look at all pods there are.
+/// Each term may require the scheduler to scan all pods.
 const MOST_POD_TERMS: usize = 16;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
@@ -90,7 +90,7 @@ fn topology_key(report: &mut Report, path: &Path<'_>, term: &Value) {
     }
 }
 
-/// The nodes on which a pod or a volume can be.
+/// Validates the node selector of a pod or a PersistentVolume.
 pub(crate) fn node_selector(report: &mut Report, path: &Path<'_>, selector: &Value) {
     let (path, terms) = (path.child("nodeSelectorTerms"), items(selector, "nodeSelectorTerms"));
     if terms.is_empty() {

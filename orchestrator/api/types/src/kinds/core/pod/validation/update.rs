@@ -1,4 +1,4 @@
-//! What may change in a pod that exists: the images of its containers, and little else.
+//! Validation of pod updates. Only container images and a few other fields are mutable.
 
 use serde_json::{Map, Value};
 
@@ -9,7 +9,7 @@ use crate::validation::{Path, Report, items, text};
 
 const UPDATES: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// Named this many at most; one is enough to find the mistake.
+/// Maximum number of changed fields listed in the error.
 const NAMED: usize = 10;
 
 pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
@@ -42,7 +42,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// Tolerations may come, and may be tolerated for another time, but not go.
+/// Tolerations can be added and their tolerationSeconds changed, but they cannot be removed.
 fn tolerations(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     let untimed = |spec| {
         items(spec, "tolerations").iter().cloned().map(|mut toleration| {
@@ -75,7 +75,7 @@ fn deadline(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     }
 }
 
-/// The spec without what may change.
+/// The spec without its mutable fields.
 fn fixed_part(spec: &Value) -> Value {
     let mut spec = spec.as_object().cloned().unwrap_or_default();
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
@@ -91,7 +91,7 @@ fn fixed_part(spec: &Value) -> Value {
     Value::Object(spec)
 }
 
-/// The deepest fields that differ.
+/// Collects the paths of the deepest fields that differ.
 fn differences(path: &str, new: &Value, old: &Value, found: &mut Vec<String>) {
     match (new, old) {
         _ if new == old => {}

@@ -1,4 +1,4 @@
-//! Volumes of a pod, and where containers mount them.
+//! Validation of a pod's volumes and volume mounts.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::validation::selector::label_selector;
 use crate::validation::token::seconds as token_seconds;
 use crate::validation::{Path, Report, items, signer, text};
 
-/// The sources of volumes that nodes can make.
+/// The volume sources that nodes support.
 const SOURCES: [&str; 11] = [
     "configMap",
     "csi",
@@ -37,11 +37,11 @@ const HOST_PATH_TYPES: [&str; 8] = [
     "FileOrCreate",
     "Socket",
 ];
-/// Where the source `podCertificate` puts what it has.
+/// The output path fields of a `podCertificate` source.
 const CREDENTIAL_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// The names of all volumes, whether valid or not, for containers to refer to.
+/// Validates the volumes and returns all their names, valid or not, for checking mounts.
 pub(super) fn volumes<'a>(
     report: &mut Report,
     list: &Path<'_>,
@@ -119,7 +119,7 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
     }
 }
 
-/// Something of the machine, as a source of a pod or of a PersistentVolume.
+/// Validates the host path source of a pod or a PersistentVolume.
 pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
     let folder = text(source, "path");
     if folder.is_empty() {
@@ -130,7 +130,7 @@ pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.one_of(&path.child("type"), &source["type"], &HOST_PATH_TYPES);
 }
 
-/// Files made of the entries of a ConfigMap or Secret.
+/// Validates a ConfigMap or Secret volume source.
 fn files(report: &mut Report, path: &Path<'_>, name: &str, source: &Value) {
     if text(source, name).is_empty() {
         report.required(&path.child(name), "");
@@ -163,7 +163,7 @@ fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
                 "fieldRef and resourceFieldRef can not be specified simultaneously",
             );
         } else if !field.is_null() {
-            // Whole maps of labels and annotations become files, too.
+            // A volume can also expose the entire label or annotation map.
             if !["metadata.labels", "metadata.annotations"].contains(&text(field, "fieldPath")) {
                 environment::field_reference(
                     report,
@@ -256,7 +256,7 @@ fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str
     report.not_yet_if_set(path, source, "user");
 }
 
-/// The paths that the sources of a projected volume name, each as often as they do.
+/// All output paths of a projected volume, including duplicates.
 fn projected_files(volume: &Value) -> Vec<&str> {
     let parts = items(volume, "sources").iter().filter_map(Value::as_object);
     let sources = parts.flat_map(serde_json::Map::values);
@@ -265,7 +265,7 @@ fn projected_files(volume: &Value) -> Vec<&str> {
     named.flat_map(|it| fields().filter_map(move |field| it[field].as_str())).collect()
 }
 
-/// A path that is only once among `all` of its volume.
+/// Validates a path that must be unique among `all` paths of its volume.
 fn own_file(report: &mut Report, path: &Path<'_>, file: &str, all: &[&str]) {
     file_path(report, path, file);
     if all.iter().filter(|other| **other == file).count() > 1 {
@@ -279,7 +279,7 @@ fn mode(report: &mut Report, path: &Path<'_>, mode: &Value) {
     }
 }
 
-/// A path within a volume.
+/// Validates a path within a volume.
 fn file_path(report: &mut Report, path: &Path<'_>, file: &str) {
     if file.is_empty() {
         report.required(path, "");
