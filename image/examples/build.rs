@@ -1,4 +1,4 @@
-//! Builds the image by hand: `build PROGRAMS OUT [CACHE]`, or `build pin` to renew the lock.
+//! Standalone image builder: `build PROGRAMS OUT [CACHE]` builds the image, and `build pin` updates the lock file.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! The whole build, step by step.
+//! OS image build pipeline: from locked packages and static binaries to the UKI and the disk image.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,30 +19,30 @@ use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
 use crate::{Variant, disk, ext4_template, modules, uki};
 
-/// As Debian calls it.
+/// Debian architecture name.
 const ARCHITECTURE: &str = "amd64";
 
-/// What to build from, and where to.
+/// Inputs and output location of a build.
 #[derive(Clone, Debug)]
 pub struct BuildOptions {
-    /// The folder with the static programs `init`, `node` and `shim`.
+    /// Directory with the static binaries `init`, `node` and `shim`.
     pub programs: PathBuf,
-    /// The lock file.
+    /// Path of the package lock file.
     pub lock: PathBuf,
-    /// Where verified packages are kept between builds.
+    /// Directory that caches verified packages between builds.
     pub cache: PathBuf,
-    /// Where the artifacts go; made if need be.
+    /// Output directory, created if missing.
     pub out: PathBuf,
-    /// The version that the image calls itself, as `0.1.0`.
+    /// Image version, such as `0.1.0`.
     pub version: String,
-    /// Go on with the newest input when a locked one has left the archive. Such a build says so in
-    /// [`Artifacts::notes`] and is not reproducible from the lock.
+    /// Use the newest package if the locked version is no longer in the Debian archive. Such a build records the difference in
+    /// [`Artifacts::notes`] and is not reproducible from the lock file.
     pub allow_newer: bool,
-    /// What is special about it.
+    /// Target hardware, additional drivers and signing options.
     pub variant: Variant,
 }
 
-/// The finished files.
+/// Output files of a build.
 #[derive(Clone, Debug)]
 pub struct Artifacts {
     /// `podium-VERSION.efi`.
@@ -53,17 +53,17 @@ pub struct Artifacts {
     pub initramfs: PathBuf,
     /// `podium-VERSION.raw`, sparse.
     pub disk: PathBuf,
-    /// The command line that the UKI carries, to be given with kernel and initramfs.
+    /// The kernel command line embedded in the UKI. Pass it when booting the kernel and initramfs directly.
     pub cmdline: String,
-    /// What a person should know about this build: inputs that differ from the lock.
+    /// Warnings for the user about inputs that differ from the lock file.
     pub notes: Vec<String>,
 }
 
-/// Builds the image. Equal inputs give equal bytes.
+/// Builds the image. The same inputs produce byte-identical output.
 ///
 /// # Errors
-/// A program that is missing or not static, a [`FetchError`] (also as the cause, to be told apart), and files that
-/// cannot be written.
+/// Fails if a binary is missing or not static, a file cannot be written, or a package cannot be fetched. Callers can downcast the last case
+/// to [`FetchError`].
 pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let version: OsVersion = options.version.parse()?;
     let text = fs::read_to_string(&options.lock)
@@ -71,7 +71,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut lock =
         Lock::parse(&text).with_context(|| format!("reading {}", options.lock.display()))?;
     fs::create_dir_all(&options.out)
-        .with_context(|| format!("making {}", options.out.display()))?;
+        .with_context(|| format!("creating {}", options.out.display()))?;
     let mut notes = Vec::new();
     let variant = &options.variant;
     let (signer, command_line) = (variant.signer.as_ref(), variant.command_line()?);
@@ -156,7 +156,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     Ok(artifacts)
 }
 
-/// What else the root file system has, by path: templates, and what depends on the variant.
+/// Returns the remaining root file system files by path: file system templates and variant-specific files.
 fn own_files(
     options: &BuildOptions,
     boot_manager: &[u8],
@@ -180,10 +180,10 @@ fn own_files(
     Ok(files)
 }
 
-/// Renews the lock from the archive that apt knows.
+/// Updates the lock file to the newest packages in the configured apt archive.
 ///
 /// # Errors
-/// [`FetchError`], and a lock file that cannot be written.
+/// Fails with [`FetchError`], or if the lock file cannot be written.
 pub fn pin(lock: &Path, cache: &Path) -> Result<Lock> {
     let mut renewed = Lock::default();
     for role in Role::ALL {
@@ -193,7 +193,7 @@ pub fn pin(lock: &Path, cache: &Path) -> Result<Lock> {
     Ok(renewed)
 }
 
-/// A locked package's bytes, or the newest one's where that is allowed; `lock` names that one then.
+/// Fetches a locked package. If it is no longer available and newer inputs are allowed, fetches the newest version and updates `lock`.
 fn input(
     options: &BuildOptions,
     lock: &mut Lock,
@@ -208,7 +208,7 @@ fn input(
     };
     let newest = fetch::latest(role, &options.cache).with_context(|| gone.to_string())?;
     notes.push(format!(
-        "{} {} has left the archive; built with {} {} instead",
+        "{} {} is no longer in the Debian archive; built with {} {} instead",
         locked.package, locked.version, newest.package, newest.version
     ));
     let bytes = fetch::locked(role, &newest, &options.cache)?;
@@ -227,11 +227,11 @@ fn check_mke2fs(options: &BuildOptions, lock: &Lock, notes: &mut Vec<String>) ->
     }
 }
 
-/// A program, which must be static: nothing in the image could load a library.
+/// Reads a binary and checks that it is statically linked, because the image has no dynamic linker.
 fn program(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
     let path = options.programs.join(name);
     let bytes =
-        fs::read(&path).with_context(|| format!("reading the program {}", path.display()))?;
+        fs::read(&path).with_context(|| format!("reading the binary {}", path.display()))?;
     if crate::elf::section(&bytes, ".interp").is_ok() {
         bail!("{} needs a dynamic linker; the image has none", path.display());
     }
@@ -244,12 +244,12 @@ fn only(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> 
         (Some((path, bytes)), None) => Ok((path, bytes)),
         (None, _) => bail!("a file that the image needs is not in its package"),
         (Some((first, _)), Some((second, _))) => {
-            bail!("{first} and {second} are in one package; one was expected")
+            bail!("expected one matching file in the package, found both {first} and {second}")
         }
     }
 }
 
-/// All authorities that Debian takes from Mozilla, in order of their file names.
+/// Concatenates the Mozilla CA certificates in Debian's package, ordered by file name.
 fn certificates(package: &[u8]) -> Result<Vec<u8>> {
     let tree = deb::files(package, |path| {
         path.starts_with("usr/share/ca-certificates/mozilla/") && path.ends_with(".crt")
@@ -265,10 +265,7 @@ fn certificates(package: &[u8]) -> Result<Vec<u8>> {
     Ok(bundle)
 }
 
-/// The sha256 of a file, as the build's summary prints it.
-///
-/// # Errors
-/// When the file cannot be read.
+/// Returns a file's SHA-256 digest as printed in the build summary.
 pub fn checksum(path: &Path) -> Result<String> {
     Ok(sha256_hex(&fs::read(path).with_context(|| format!("reading {}", path.display()))?))
 }

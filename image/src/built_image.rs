@@ -1,4 +1,4 @@
-//! An image that was built before, as releases and bundles take it.
+//! Previously built OS image, used as input for releases and offline bundles.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use anyhow::Context as _;
 
 use crate::host_tools;
 
-/// What [`crate::build`] leaves beside an image: the lock with the packages that it has really taken.
+/// Lock file that [`crate::build`] writes next to an image. It lists the packages actually used.
 pub const PACKAGES: &str = "packages.lock";
 
 /// The files of an image.
@@ -17,12 +17,12 @@ pub struct BuiltImage {
     pub uki: PathBuf,
     /// The raw disk.
     pub disk: PathBuf,
-    /// What else the rig needs to boot it.
+    /// Other files that the local QEMU cluster needs to boot the image.
     pub rest: Vec<PathBuf>,
 }
 
 impl BuiltImage {
-    /// Copies them into a new folder, with the signature and the list of packages where there are such.
+    /// Copies the image files into a new directory, along with the signature and package list if they exist.
     pub(crate) fn copy_to(&self, folder: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
         let beside = [self.uki.with_extension("efi.sig"), self.uki.with_file_name(PACKAGES)];
@@ -32,14 +32,14 @@ impl BuiltImage {
     }
 }
 
-/// Has `fill` make a folder that appears whole or not at all.
+/// Creates a directory atomically: `fill` populates a temporary directory, which is then renamed.
 pub(crate) fn new_folder<T>(
     out: &Path,
     fill: impl FnOnce(&Path) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     anyhow::ensure!(!out.exists(), "{} exists already", out.display());
     let out = std::path::absolute(out)?;
-    let parent = out.parent().context("the folder needs a name")?;
+    let parent = out.parent().context("the output path must end in a directory name")?;
     fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
     let work = tempfile::tempdir_in(parent)?;
     let folder = work.path().join("out");

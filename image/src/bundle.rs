@@ -1,14 +1,14 @@
-//! A bundle: one folder with what a cluster needs where there is no internet.
+//! Offline bundle: a directory with everything needed to run an air-gapped cluster.
 //!
 //! ```text
-//! podium           the command line
-//! image/           the operating system, as the rig and `podium image iso` take it
-//! containers/      an OCI image layout with the images that the manifests name, each under its name
-//! manifests.yaml   all of them, one behind the other
+//! podium           the CLI
+//! image/           the OS image, for the local QEMU cluster and `podium image iso`
+//! containers/      OCI image layout with the images used by the manifests, by reference
+//! manifests.yaml   all manifests, concatenated
 //! SHA256SUMS
 //! ```
 //!
-//! skopeo gets the containers' images, with the credentials and mirrors that it has on the building machine.
+//! skopeo pulls the container images, using the build host's credentials and registry mirrors.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,47 +24,47 @@ use crate::{checksums, host_tools};
 const IMAGE: &str = "image";
 const CONTAINERS: &str = "containers";
 const MANIFESTS: &str = "manifests.yaml";
-/// The lists of a pod that name images.
+/// Pod spec fields that list containers.
 const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 
-/// What goes into a bundle.
+/// Inputs of a bundle.
 #[derive(Debug)]
 pub struct Options {
     /// The operating system.
     pub image: BuiltImage,
-    /// `podium`.
+    /// Path of the `podium` binary.
     pub program: PathBuf,
-    /// Files as for `kubectl apply`.
+    /// Manifest files, as passed to `kubectl apply`.
     pub manifests: Vec<PathBuf>,
-    /// Images that no pod in them names, as those that an operator starts.
+    /// Additional images that the manifests do not reference, such as those an operator starts.
     pub also: Vec<String>,
 }
 
-/// The containers' images of a bundle.
+/// Container image references in a bundle.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ImageReferences {
-    /// All of them.
     pub images: BTreeSet<String>,
-    /// Those for which a pod asks its registry even so, by its pull policy.
+    /// Images whose pull policy makes the node contact the registry even though they are bundled.
     pub always_pulled: BTreeSet<String>,
 }
 
-/// A bundle whose files are whole.
+/// A bundle whose checksums have been verified.
 #[derive(Debug)]
 pub struct Bundle {
-    /// The folder of the operating system's image.
+    /// Directory of the OS image.
     pub image: PathBuf,
-    /// The image layout, if there is any image.
+    /// The OCI image layout, if the bundle has container images.
     pub containers: Option<PathBuf>,
-    /// The manifests, if there is any.
+    /// The manifest file, if the bundle has one.
     pub manifests: Option<PathBuf>,
 }
 
 impl Bundle {
-    /// Makes the folder `out`. `local` says in skopeo's words where an image is that is not to come from its registry.
+    /// Creates a bundle in the directory `out`. `local` returns a skopeo source reference for images that should not be pulled from their
+    /// registry.
     ///
     /// # Errors
-    /// The folder exists, a manifest is no YAML, or an image is not to be had.
+    /// Fails if the directory exists, a manifest is not valid YAML, or an image cannot be copied.
     pub fn make(
         options: &Options,
         local: impl Fn(&str) -> Option<String>,
@@ -92,18 +92,18 @@ impl Bundle {
         Ok(named)
     }
 
-    /// Whether a folder is meant to be one.
+    /// Returns true if the directory has the layout of a bundle.
     #[must_use]
     pub fn is_in(folder: &Path) -> bool {
         folder.join(checksums::SUMS).is_file() && folder.join(IMAGE).is_dir()
     }
 
-    /// Reads all of it.
+    /// Opens a bundle and verifies every checksum.
     ///
     /// # Errors
-    /// It is none, or a file is missing or not what it was.
+    /// Fails if the directory is not a bundle, or a file is missing or modified.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
-        ensure!(Self::is_in(folder), "{} is no folder of `podium bundle`", folder.display());
+        ensure!(Self::is_in(folder), "{} is not a directory created by `podium bundle`", folder.display());
         checksums::check(folder)?;
         let part = |name| Some(folder.join(name)).filter(|path| path.exists());
         let image = folder.join(IMAGE);
@@ -119,7 +119,7 @@ impl ImageReferences {
         Ok(())
     }
 
-    /// Pods are found at any depth, and so in the templates of kinds that nobody here knows.
+    /// Searches for pod specs at any depth, which also covers pod templates in unknown kinds.
     fn search(&mut self, value: &Value) {
         let list = |name: &str| value[name].as_array().into_iter().flatten();
         for container in LISTS.into_iter().flat_map(list) {
@@ -141,7 +141,7 @@ impl ImageReferences {
     }
 }
 
-/// With a digest or a tag, and not both: beside a digest a tag means nothing, and skopeo refuses it.
+/// Normalizes a reference to have either a digest or a tag. A digest makes the tag irrelevant, and skopeo rejects references with both.
 fn with_tag(name: &str) -> String {
     let (named, digest) = name.split_once('@').map_or((name, None), |(it, at)| (it, Some(at)));
     let tagged = named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
@@ -156,10 +156,10 @@ fn copy(name: &str, local: Option<String>, layout: &Path) -> anyhow::Result<()> 
     let mut skopeo = Command::new("skopeo");
     skopeo.args(["--override-os=linux", "--override-arch=amd64", "copy", "--quiet"]);
     if name.contains('@') {
-        // The digest may be that of an index, and has to stay what it is.
+        // The digest may refer to an image index and must be preserved.
         skopeo.args(["--all", "--preserve-digests"]);
     }
-    // From inside: skopeo would take a colon in the folder's path for the beginning of the name.
+    // Run inside the directory: skopeo would treat a colon in its path as the start of the image name.
     fs::create_dir_all(layout)?;
     skopeo.current_dir(layout).arg(local.unwrap_or_else(|| format!("docker://{name}")));
     host_tools::run("skopeo", skopeo.arg(format!("oci:.:{name}")))
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_found_wherever_a_pod_is_described() {
+    fn image_references_are_found_in_nested_pod_specs() {
         let manifests = "
 kind: CronJob
 spec: {jobTemplate: {spec: {template: {spec: {

@@ -1,4 +1,4 @@
-//! `SHA256SUMS`: the digests of all files below a folder, as `sha256sum` writes and checks them.
+//! `SHA256SUMS` file: checksums of all files in a directory tree, in `sha256sum` format.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,10 +10,9 @@ use ring::digest::{Context, SHA256};
 
 use crate::bytes::hex;
 
-/// The file's name.
 pub(crate) const SUMS: &str = "SHA256SUMS";
 
-/// Writes the file, and gives its text.
+/// Writes the checksum file and returns its contents.
 pub(crate) fn write(folder: &Path) -> anyhow::Result<String> {
     let line = |(name, digits): (String, String)| format!("{digits}  {name}\n");
     let text: String = found(folder)?.into_iter().map(line).collect();
@@ -21,7 +20,7 @@ pub(crate) fn write(folder: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// That the folder has the files that were there when it was made, as they were. Others may have come since.
+/// Verifies that every listed file exists and matches its checksum. Unlisted files are ignored.
 pub(crate) fn check(folder: &Path) -> anyhow::Result<()> {
     let path = folder.join(SUMS);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -29,7 +28,7 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<()> {
         let (digits, name) = line.split_once("  ").context("SHA256SUMS is damaged")?;
         let file = folder.join(name);
         if digest(&file)? != digits {
-            bail!("{} is not what {SUMS} says: it was damaged, or changed", file.display());
+            bail!("{} does not match its checksum in {SUMS}: it was damaged or changed", file.display());
         }
     }
     Ok(())
@@ -50,7 +49,7 @@ fn found(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(files)
 }
 
-/// In pieces: disks are among them.
+/// Hashes a file in chunks, because it may be a large disk image.
 fn digest(path: &Path) -> anyhow::Result<String> {
     let mut file = File::open(path).with_context(|| path.display().to_string())?;
     let (mut hash, mut piece) = (Context::new(&SHA256), vec![0; 1 << 20]);

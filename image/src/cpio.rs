@@ -1,35 +1,33 @@
-//! The cpio "newc" format of an initramfs (the kernel's Documentation/driver-api/early-userspace/buffer-format.rst).
+//! Reader and writer for the cpio "newc" initramfs format (the kernel's Documentation/driver-api/early-userspace/buffer-format.rst).
 //!
-//! Entries are written sorted by path with time 0, owner root and inode numbers counted from 1, so that equal trees
-//! give equal bytes. A folder must be listed before what it holds; sorting sees to that.
+//! For reproducible output, entries are sorted by path and have timestamp 0, owner root and inode numbers starting at 1. Sorting also puts
+//! each directory before its contents, as required.
 
 use std::collections::BTreeMap;
 
 use crate::bytes::{self, Truncated, align};
 
-/// Why bytes are no archive.
+/// Error parsing a cpio archive.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NewcError {
-    /// Something else begins where an entry should.
-    #[error("no entry begins at byte {0}")]
+    /// An entry header is invalid.
+    #[error("invalid cpio entry header at byte {0}")]
     Entry(usize),
-    /// It ends early.
     #[error("reading the archive")]
     Truncated(#[from] Truncated),
-    /// A kind of file that no image of ours has.
-    #[error("{path} has the mode {mode:o}")]
+    /// A file type that Podium images never contain.
+    #[error("{path} has an unsupported file type (mode {mode:o})")]
     Kind {
-        /// Which.
         path: String,
-        /// Kind and permissions.
+        /// File type and permission bits.
         mode: u32,
     },
 }
 
-/// What stands at a path.
+/// A file system entry in the archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
-    /// A folder with its permissions.
+    /// A directory with its permissions.
     Folder(u32),
     /// A file with its permissions and contents.
     File(u32, Vec<u8>),
@@ -39,18 +37,17 @@ pub enum Node {
     Device(u32, u32, u32),
 }
 
-/// A tree by path, without a leading slash.
+/// Archive entries by path, without a leading slash.
 pub type Tree = BTreeMap<String, Node>;
 
 const MAGIC: &[u8] = b"070701";
 const TRAILER: &str = "TRAILER!!!";
-/// The magic and 13 numbers of eight digits.
+/// The magic number followed by 13 eight-digit fields.
 const HEADER_BYTES: usize = 110;
 
-/// The archive of a tree.
+/// Serializes a tree as a cpio archive.
 ///
-/// # Panics
-/// Never for trees under 4 GiB; a larger file is cut in its header, which no initramfs can hold anyway.
+/// The size field saturates for files of 4 GiB or more, which an initramfs cannot hold anyway.
 pub fn write(tree: &Tree) -> Vec<u8> {
     let mut out = Vec::new();
     for (number, (path, node)) in tree.iter().enumerate() {
@@ -69,7 +66,7 @@ pub fn write(tree: &Tree) -> Vec<u8> {
         }
     }
     entry(&mut out, [0, 0, 1, 0, 0], TRAILER, &[]);
-    // Archives come in blocks; loaders that concatenate them rely on the alignment.
+    // Pad to a full block: loaders that concatenate archives rely on the alignment.
     out.resize(out.len().next_multiple_of(512), 0);
     out
 }
@@ -104,10 +101,7 @@ fn entry(out: &mut Vec<u8>, numbers: [u32; 5], path: &str, data: &[u8]) {
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
-/// The tree of an archive. Owners and times are nobody's there, as [`write`] has them.
-///
-/// # Errors
-/// [`NewcError`].
+/// Parses a cpio archive. Owners and timestamps are dropped, since [`write`] always zeroes them.
 pub fn read(archive: &[u8]) -> Result<Tree, NewcError> {
     let mut tree = Tree::new();
     let mut at = 0;
@@ -147,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpio_reads_what_we_write() {
+    fn archive_is_readable_by_cpio() {
         let mut tree = Tree::new();
         tree.insert("dev".to_owned(), Node::Folder(0o755));
         tree.insert("init".to_owned(), Node::File(0o755, b"program".to_vec()));
@@ -182,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_trees_give_equal_bytes_whatever_the_order() {
+    fn archive_is_independent_of_insertion_order() {
         let nodes = [
             ("a", Node::Folder(0o755)),
             ("a/b", Node::File(0o644, vec![1])),
@@ -197,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn archive_round_trips() {
         let tree: Tree = [
             ("dev", Node::Folder(0o755)),
             ("dev/console", Node::Device(0o600, 5, 1)),

@@ -1,7 +1,7 @@
-//! The files of a Debian package: an `ar` archive whose member `data.tar.xz` is the tree (deb(5)).
+//! Debian package extractor. A package is an `ar` archive whose `data.tar.xz` member holds the files (deb(5)).
 //!
-//! Decompression is liblzma's, linked statically, so that a build needs no program of the machine's for it; the same
-//! decoder turns Debian's `.ko.xz` into the modules that the image carries.
+//! Decompression uses statically linked liblzma, so the build needs no host tool for it. The same decoder unpacks Debian's `.ko.xz` kernel
+//! modules.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -11,22 +11,22 @@ use crate::bytes::{self, Truncated};
 /// The regular files of a package by path, without the leading `./`.
 pub type Tree = BTreeMap<String, Vec<u8>>;
 
-/// Why bytes are no Debian package.
+/// Error reading a Debian package.
 #[derive(Debug, thiserror::Error)]
 pub enum DebError {
-    /// No `ar` archive.
-    #[error("the file is no Debian package")]
+    /// The file is not an `ar` archive.
+    #[error("the file is not a Debian package")]
     Magic,
     /// The archive ends early.
     #[error("reading the package's members")]
     Truncated(#[from] Truncated),
-    /// A member's size is no number.
-    #[error("a member of the package has no size")]
+    /// A member's size field is not a number.
+    #[error("a member of the package has an invalid size field")]
     Size,
-    /// The tree is not there, or compressed in another way.
+    /// The data archive is missing or not xz-compressed.
     #[error("the package has no data.tar.xz")]
     NoData,
-    /// The tree cannot be decompressed or read.
+    /// The data archive cannot be decompressed or read.
     #[error("unpacking the package's files")]
     Unpack(#[source] std::io::Error),
 }
@@ -34,19 +34,15 @@ pub enum DebError {
 const MAGIC: &[u8] = b"!<arch>\n";
 const HEADER_BYTES: usize = 60;
 
-/// What was taken from a package.
+/// Files extracted from a package.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// The wanted files.
     pub files: Tree,
-    /// When the newest of them was made, in seconds since 1970: Debian sets it from the changelog.
+    /// Modification time of the newest extracted file, in Unix seconds. Debian derives it from the changelog.
     pub modified_seconds: u64,
 }
 
-/// Unpacks the files whose path `wanted` accepts. Links and folders are left out: nothing that we take is one.
-///
-/// # Errors
-/// [`DebError`].
+/// Extracts the regular files whose path `wanted` accepts. Skips links and directories, which the build never needs.
 pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, DebError> {
     let data = member(package, "data.tar.xz")?;
     let mut archive = tar::Archive::new(liblzma::read::XzDecoder::new(data));
@@ -74,16 +70,14 @@ pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, 
 }
 
 /// Decompresses an `.xz` file.
-///
-/// # Errors
-/// [`DebError::Unpack`].
 pub fn unxz(compressed: &[u8]) -> Result<Vec<u8>, DebError> {
     let mut bytes = Vec::new();
     liblzma::read::XzDecoder::new(compressed).read_to_end(&mut bytes).map_err(DebError::Unpack)?;
     Ok(bytes)
 }
 
-/// One member of the `ar` archive: a header of 60 bytes with name and decimal size, then the data, padded to even.
+/// Finds a member of the `ar` archive. Each member is a 60-byte header with name and decimal size, followed by data padded to an even
+/// length.
 fn member<'a>(package: &'a [u8], name: &str) -> Result<&'a [u8], DebError> {
     if !package.starts_with(MAGIC) {
         return Err(DebError::Magic);
@@ -140,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_wanted_files_come_out() {
+    fn extraction_returns_only_selected_files() {
         let deb = package(&[("boot/vmlinuz", b"kernel"), ("usr/share/doc/x", b"text")]);
         let tree = files(&deb, |path| path.starts_with("boot/")).expect("a package").files;
         assert_eq!(
@@ -150,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_package_is_an_error() {
+    fn truncated_package_is_rejected() {
         let deb = package(&[("boot/vmlinuz", b"kernel")]);
         let cut = deb.get(..deb.len() / 2).expect("half");
         assert!(files(cut, |_| true).is_err());

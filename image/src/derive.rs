@@ -1,9 +1,9 @@
-//! Another version out of a finished image, for tests of upgrades: it costs a second, and not a build.
+//! Derived images for upgrade tests: turns a built image into another version in about a second, without a rebuild.
 //!
-//! The kernel unpacks archives one after the other, and files of a later one take the place of those before: so a second archive behind
-//! the initramfs gives it another version. What is to be different in the first one is packed anew.
+//! The kernel unpacks concatenated archives in order, and later files replace earlier ones. Appending a second archive to the initramfs is
+//! therefore enough to change the version. The first archive is repacked only if its contents change.
 //!
-//! Nothing that ships has a fault planted in it. Versions that must not stay get theirs from [`faulty`], or from the kernel's command line.
+//! Released binaries contain no fault injection. Rollback tests get their faults from [`faulty`] or from the kernel command line.
 
 use anyhow::Context as _;
 use podium_init::os_image::{Manifest, OsVersion, sections};
@@ -16,38 +16,38 @@ use crate::uki::{self, UkiSections};
 
 pub mod faulty;
 
-/// What is to be different.
+/// Modifications to apply to an image.
 #[derive(Clone, Debug, Default)]
 pub struct Change {
-    /// What the image calls itself.
+    /// Version of the derived image.
     pub version: OsVersion,
-    /// More words for the kernel's command line. The last of its kind counts.
+    /// Parameters appended to the kernel command line. The last occurrence of a parameter wins.
     pub command_line: String,
-    /// The machine's root file system, if it is another one. [`root`] gives what an image has.
+    /// Replacement root file system, if any. [`root`] extracts the original.
     pub root: Option<Tree>,
-    /// What is spoiled, if anything is.
+    /// Corruption to inject, if any.
     pub damage: Option<Corruption>,
-    /// Who signs it; the signature of the image before is none for this one.
+    /// Signer of the derived image. The original signature does not cover it.
     pub signer: Option<Signer>,
 }
 
-/// Damage that no check finds, because the image was made with it.
+/// Corruption that passes integrity checks because it is injected before the digests are computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
     /// The initramfs does not unpack.
     Initramfs,
 }
 
-/// An image like `uki`, but for the change. `stub`: systemd's, on which it stands anew.
+/// Returns a copy of `uki` with the change applied, reassembled on systemd's EFI `stub`.
 ///
 /// # Errors
-/// `uki` is no image of Podium, or `stub` no stub.
+/// Fails if `uki` is not a Podium image or `stub` is not a valid EFI stub.
 pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8>> {
     let known = Manifest::read(uki)?;
     let section = |name: &str| section(uki, name);
     let text = |name: &str| anyhow::Ok(std::str::from_utf8(section(name)?)?);
     let uname = text(".uname")?;
-    let built = built(text(".osrel")?).context("the image does not say when it was built")?;
+    let built = built(text(".osrel")?).context("the image's os-release has no build time (BUILD_ID)")?;
     let os_release = os_release(change.version, built);
     let file = |(path, text): (&str, &String)| {
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
@@ -57,7 +57,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
         None => section(".initrd")?.to_vec(),
     };
     if change.damage == Some(Corruption::Initramfs) {
-        // Behind the head by which the kernel knows how it is compressed.
+        // Keep the magic number, from which the kernel detects the compression format.
         initramfs.iter_mut().skip(4).take(512).for_each(|byte| *byte = !*byte);
     }
     initramfs.resize(initramfs.len().next_multiple_of(4), 0);
@@ -79,12 +79,12 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     })
 }
 
-/// The root file system of an image, as it was built: not of a derived one.
+/// Extracts the root file system of a built image. Does not support derived images.
 ///
 /// # Errors
-/// `uki` is no image of Podium.
+/// Fails if `uki` is not a Podium image.
 pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
-    let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing it")?;
+    let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing the initramfs")?;
     Ok(cpio::read(&archive)?)
 }
 
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn another_root_is_packed_and_named_by_its_digest() {
+    fn replacement_root_is_packed_and_its_digest_recorded() {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
         let file = |text: &str| Node::File(0o755, text.into());
         let tree: Tree = [("init", "one"), ("node", "two")]
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn build_id_follows_the_contents_and_is_known_to_the_booted_image() {
+    fn build_id_depends_on_contents_and_is_in_initramfs() {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
         let build = |initramfs: &[u8]| {
             let uki = derive(&image(&stub, initramfs), &stub, &Change::default()).expect("derived");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_derived_image_is_another_version_with_the_same_kernel() {
+    fn derived_image_has_new_version_and_same_kernel() {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
         let two = "0.2.0".parse().expect("a version");
         let uki = image(&stub, b"an archive");

@@ -1,8 +1,7 @@
-//! The disk image: GPT with an EFI system partition (FAT32) and an empty STATE partition.
+//! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition.
 //!
-//! The partitions' types and names are how `init` finds them: the EFI system partition by its standard type, STATE by
-//! [`STATE_TYPE`]. STATE is left zero; `init` makes its file system, and grows it to the end of the real disk. All
-//! GUIDs come from a hash of the UKI, so that equal inputs give equal images and different versions differ.
+//! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE is left zeroed; `init` formats it and grows it to the
+//! end of the real disk. All GUIDs derive from a hash of the UKI, so builds are reproducible and different versions get different GUIDs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,59 +14,59 @@ use sha2::{Digest, Sha256};
 
 /// The EFI system partition's type (UEFI 2.10, table 5.7).
 pub const ESP_TYPE: &str = "C12A7328-F81F-11D2-BA4B-00A0C93EC93B";
-/// The type of Podium's STATE partition; `init` looks for it.
+/// Type GUID by which `init` finds the STATE partition.
 pub const STATE_TYPE: &str = "706F6469-756D-4E5F-8374-617465000000";
-/// The name of STATE, for people.
+/// Human-readable name of the STATE partition.
 pub const STATE_NAME: &str = "PODIUM-STATE";
 
 const SECTOR_BYTES: u64 = 512;
 const MIB: u64 = 1 << 20;
-/// What firmware starts on a disk that it knows nothing of.
+/// Fallback boot path, which firmware uses for a disk that has no boot entry.
 pub(crate) const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
 const SETTINGS: &str = "loader/loader.conf";
-/// A folder then has 32 entries before the firmware, which counts boots by writing names, has to enlarge it.
+/// FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting, has to extend it.
 const CLUSTER_BYTES: u32 = 1024;
-/// What the template needs; a real disk is larger, and STATE is grown to its end.
+/// Minimum size for the ext4 template. On a real disk, STATE grows to fill the remaining space.
 const STATE_BYTES: u64 = 512 * MIB;
-/// Where in the image the EFI system partition begins: behind the table, on a whole megabyte as all of them.
+/// Offset of the EFI system partition: after the partition table, and 1 MiB-aligned like every partition.
 pub const ESP_START: u64 = MIB;
 
-/// Why there is no disk image.
+/// Error creating a disk image.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The file could not be written.
     #[error("writing the disk image")]
     Io(#[from] io::Error),
-    /// The partition table could not be made.
     #[error("writing the partition table")]
     Gpt(#[source] gpt::GptError),
-    /// A name is no GUID: a mistake in this file.
-    #[error("{0:?} is no GUID")]
+    /// A GUID constant in this file is invalid, which is a bug.
+    #[error("{0:?} is not a valid GUID")]
     Guid(String),
-    /// No upgrade would fit.
+    /// The ESP would have no space for an upgrade.
     #[error(
-        "the image has {file} bytes, and beside it {free} are free: two more have to fit, one for the other slot and one while it is written"
+        "the image ({file} bytes) leaves only {free} bytes free on the EFI system partition: upgrades need space for \
+         two more images, the other slot and a temporary copy"
     )]
     Room {
-        /// Of the largest file.
+        /// Size of the largest file.
         file: u64,
-        /// What the others leave.
+        /// Free bytes after writing all files.
         free: u64,
     },
 }
 
-/// Files of the ESP by path; folders are made as needed, and one that ends in `/` stays empty.
+/// ESP files by path. Parent directories are created as needed; a path that ends in `/` is an empty directory.
 pub type EspFiles<'a> = BTreeMap<String, &'a [u8]>;
 
-/// The files of an ESP that boots `uki` through systemd-boot. The image is on trial, so that every installation shows whether its firmware
-/// counts boots.
+/// Returns the files of an ESP that boots `uki` through systemd-boot. The image has a boot counter, so that every installation reveals
+/// whether boot counting works on its firmware.
 pub fn esp_files<'a>(version: OsVersion, uki: &'a [u8], boot_manager: &'a [u8]) -> EspFiles<'a> {
     let mut files = loader_files(boot_manager);
     files.insert(format!("EFI/Linux/{}", file_name(version, Some(BootCounter::NEW))), uki);
     files
 }
 
-/// The same without an image.
+/// Returns the ESP's boot manager files, without an OS image.
 pub(crate) fn loader_files(boot_manager: &[u8]) -> EspFiles<'_> {
     BTreeMap::from([
         (LOADER.to_owned(), boot_manager),
@@ -77,7 +76,8 @@ pub(crate) fn loader_files(boot_manager: &[u8]) -> EspFiles<'_> {
     ])
 }
 
-/// What the boot manager needs to give keys to firmware that has none: from its menu, or `by_itself`.
+/// Returns the files with which the boot manager enrolls Secure Boot keys in firmware that has none: from its menu, or automatically if
+/// `by_itself` is set.
 pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], by_itself: bool) -> EspFiles<'_> {
     let file = |(name, bytes)| (format!("loader/keys/auto/{name}"), Vec::as_slice(bytes));
     let forced = b"timeout 0\neditor no\nsecure-boot-enroll force\n".as_slice();
@@ -85,10 +85,7 @@ pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], by_itself: bool) -> Es
     keys.iter().map(|(name, bytes)| file((name, bytes))).chain(settings).collect()
 }
 
-/// Writes the disk image to `path`, sparse.
-///
-/// # Errors
-/// [`DiskError`].
+/// Writes the disk image to `path` as a sparse file.
 pub fn write(path: &Path, files: &EspFiles<'_>, esp_bytes: u64) -> Result<(), DiskError> {
     let mut seed = Sha256::new();
     for (name, bytes) in files {
@@ -170,7 +167,7 @@ fn partition(
     })
 }
 
-/// A version-8 (custom) UUID from the seed and a word.
+/// Derives a version 8 (custom) UUID from the seed and a label.
 fn guid(seed: &[u8; 32], word: &str) -> uuid::Uuid {
     let digest: [u8; 32] = Sha256::new().chain_update(seed).chain_update(word).finalize().into();
     let mut bytes = [0u8; 16];
@@ -178,7 +175,7 @@ fn guid(seed: &[u8; 32], word: &str) -> uuid::Uuid {
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-/// The time of every file. Without a date, as the driver writes it by itself, firmware renames no file, and so counts no boot.
+/// Fixed timestamp for all files. The FAT library's default has no date, and firmware cannot rename such files, which breaks boot counting.
 #[derive(Debug)]
 struct Epoch;
 
@@ -197,7 +194,7 @@ fn dated() -> fatfs::FsOptions {
     fatfs::FsOptions::new().time_provider(&Epoch)
 }
 
-/// A FAT32 file system.
+/// Builds the ESP's FAT32 file system in memory.
 pub(crate) fn esp(files: &EspFiles<'_>, seed: &[u8; 32], bytes: u64) -> Result<Vec<u8>, DiskError> {
     let mut disk = Cursor::new(vec![0u8; usize::try_from(bytes).unwrap_or_default()]);
     let [a, b, c, d, ..] = *seed;
@@ -214,7 +211,7 @@ pub(crate) fn esp(files: &EspFiles<'_>, seed: &[u8; 32], bytes: u64) -> Result<V
     Ok(disk.into_inner())
 }
 
-/// Makes a file system with these files, and says how many bytes are free in it.
+/// Creates a FAT file system with the given files and returns its free bytes.
 pub(crate) fn fill(
     disk: &mut Cursor<Vec<u8>>,
     options: fatfs::FormatVolumeOptions,
@@ -238,7 +235,7 @@ pub(crate) fn fill(
     Ok(u64::from(room.free_clusters()) * u64::from(room.cluster_size()))
 }
 
-/// Writes only what is not zero, so that the file takes no more room than its contents.
+/// Writes only non-zero chunks, so that the file stays sparse.
 fn write_sparse(file: &mut File, at: u64, bytes: &[u8]) -> io::Result<()> {
     const CHUNK: usize = 64 * 1024;
     let mut at = at;
@@ -252,7 +249,7 @@ fn write_sparse(file: &mut File, at: u64, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The ESP of a disk image, which says itself how many sectors it has.
+/// Returns the ESP of a disk image, sized by the sector count in its boot sector.
 fn esp_of(mut disk: File) -> io::Result<fscommon::StreamSlice<File>> {
     let mut sectors = [0; 4];
     disk.seek(SeekFrom::Start(ESP_START + 32))?;
@@ -261,10 +258,7 @@ fn esp_of(mut disk: File) -> io::Result<fscommon::StreamSlice<File>> {
     fscommon::StreamSlice::new(disk, ESP_START, ESP_START + bytes)
 }
 
-/// Puts a machine config on the ESP of a finished disk image, where `init` looks for it (`/podium/config.yaml`).
-///
-/// # Errors
-/// [`DiskError::Io`].
+/// Writes a machine config to `/podium/config.yaml` on the ESP of a disk image, where `init` reads it.
 pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
     let file = File::options().read(true).write(true).open(path)?;
     let part = esp_of(file)?;
@@ -280,10 +274,7 @@ pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Reads a file of the ESP of a disk image.
-///
-/// # Errors
-/// [`DiskError::Io`], also when there is no such file.
+/// Reads a file from the ESP of a disk image.
 pub fn read_esp_file(path: &Path, name: &str) -> Result<Vec<u8>, DiskError> {
     let part = esp_of(File::open(path)?)?;
     let volume = fatfs::FileSystem::new(
@@ -295,13 +286,10 @@ pub fn read_esp_file(path: &Path, name: &str) -> Result<Vec<u8>, DiskError> {
     Ok(bytes)
 }
 
-/// A file by its path, and its bytes if they can be read.
+/// A file's path and, if readable, its contents.
 pub type EspFile = (String, Option<Vec<u8>>);
 
-/// What is in the ESP of a disk image, folder by folder.
-///
-/// # Errors
-/// [`DiskError::Io`].
+/// Reads all files on the ESP of a disk image, recursively.
 pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
     let mut part = esp_of(File::open(path)?)?;
     let mut bytes = Vec::new();
@@ -328,7 +316,7 @@ pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
     Ok(files)
 }
 
-/// The FAT driver wants to write its dirty flag even when it only reads; nothing reaches the file.
+/// Wrapper that discards writes, because the FAT library sets the dirty flag even when only reading.
 struct ReadOnly<T>(T);
 
 impl<T: Read> Read for ReadOnly<T> {
@@ -363,7 +351,7 @@ mod tests {
     const VERSION: OsVersion = OsVersion { major: 1, minor: 2, patch: 3 };
 
     #[test]
-    fn equal_files_give_equal_disks_that_sfdisk_understands() {
+    fn disk_image_is_reproducible_and_readable_by_sfdisk() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = esp_files(VERSION, b"a kernel", b"a boot manager");
         let (one, two) = (folder.path().join("one.raw"), folder.path().join("two.raw"));
@@ -382,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_can_be_put_on_the_esp_twice() {
+    fn esp_config_can_be_overwritten() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
         write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)
@@ -402,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_have_dates_that_firmware_takes() {
+    fn slot_files_have_valid_fat_dates() {
         let files = esp_files(VERSION, b"a kernel", b"a boot manager");
         let bytes = Cursor::new(esp(&files, &[1; 32], ESP_BYTES).expect("written"));
         let volume = fatfs::FileSystem::new(bytes, fatfs::FsOptions::new()).expect("a volume");
@@ -416,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_leaves_no_room_for_the_next_one_is_refused() {
+    fn image_leaving_no_space_for_upgrade_is_rejected() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
         let large = vec![1; 43 << 20];
@@ -427,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_disk_takes_another_image() {
+    fn built_disk_accepts_upgrade_image() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, image) = (folder.path().join("disk.raw"), folder.path().join("image"));
         write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)

@@ -1,36 +1,28 @@
-//! Where things are in a 64-bit little-endian ELF file: a section by its name, and what a program has at an address.
+//! Minimal parser for 64-bit little-endian ELF files: finds sections by name and maps virtual addresses to file offsets.
 
 use std::ops::Range;
 
 use crate::bytes::{self, Truncated};
 
-/// Why a file has no such section.
+/// Error looking up an ELF section.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ElfError {
-    /// Another kind of file.
-    #[error("the file is no 64-bit little-endian ELF")]
+    #[error("the file is not a 64-bit little-endian ELF file")]
     Magic,
     /// The file ends early or an offset points outside it.
     #[error("reading the ELF headers")]
     Truncated(#[from] Truncated),
-    /// No section of that name.
     #[error("the file has no section {0}")]
     NoSection(String),
 }
 
-/// The contents of the section `name`.
-///
-/// # Errors
-/// [`ElfError`].
+/// Returns the contents of the section `name`.
 pub fn section<'a>(file: &'a [u8], name: &str) -> Result<&'a [u8], ElfError> {
     let Range { start, end } = place(file, name)?;
     Ok(bytes::slice(file, start, end - start)?)
 }
 
-/// Where in the file that is.
-///
-/// # Errors
-/// [`ElfError`].
+/// Returns the byte range of a section within the file.
 pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
     if !file.starts_with(b"\x7fELF\x02\x01") {
         return Err(ElfError::Magic);
@@ -58,7 +50,7 @@ pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
     Err(ElfError::NoSection(name.to_owned()))
 }
 
-/// Where in the file is what a program has at this address. Nowhere, if it begins as zeros.
+/// Maps a virtual address to a file offset. Returns `None` for zero-initialized memory.
 pub fn place_of_address(file: &[u8], address: u64) -> Option<usize> {
     let table = usize::try_from(bytes::u64_le(file, 0x20).ok()?).ok()?;
     let entry_bytes = usize::from(bytes::u16_le(file, 0x36).ok()?);
@@ -76,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_test_program_has_text_and_no_modinfo() {
+    fn test_binary_has_text_section_and_no_modinfo() {
         let program = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
         assert!(!section(&program, ".text").expect("code").is_empty());
         assert_eq!(section(&program, ".modinfo"), Err(ElfError::NoSection(".modinfo".to_owned())));
     }
 
     #[test]
-    fn this_test_program_begins_in_its_text() {
+    fn entry_point_maps_into_text_section() {
         let program = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
         let entry = bytes::u64_le(&program, 0x18).expect("an address");
         let begins = place_of_address(&program, entry).expect("in the file");
@@ -92,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_an_error() {
+    fn malformed_elf_is_rejected() {
         assert_eq!(section(b"#!/bin/sh", ".text"), Err(ElfError::Magic));
         let mut header = b"\x7fELF\x02\x01".to_vec();
         header.resize(64, 0xff);

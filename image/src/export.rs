@@ -1,4 +1,4 @@
-//! A finished image in the forms that others take: a medium that installs it, and disks for hypervisors and clouds.
+//! Image export: installer ISO, and disk formats for hypervisors and clouds.
 
 use std::fs::{self, File};
 use std::io::Cursor;
@@ -10,13 +10,13 @@ use anyhow::{Context as _, ensure};
 use crate::disk::{self, EspFiles};
 use crate::host_tools;
 
-/// When every medium says that it was made: 2020-01-01.
+/// Fixed creation time of every ISO: 2020-01-01.
 const ISO_SECONDS: &str = "1577836800";
 
-/// A disk as somebody wants it.
+/// Disk image format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Every byte: for `dd`, and for Amazon's importer.
+    /// Raw disk, for `dd` and Amazon's importer.
     Raw,
     /// KVM, Proxmox, OpenStack.
     Qcow2,
@@ -28,10 +28,10 @@ pub enum Format {
     Gce,
 }
 
-/// Writes the raw disk image in another form. Importers want whole gibibytes; STATE grows to the end at the first boot.
+/// Converts the raw disk image to another format. Cloud importers require a size in whole GiB; STATE grows to fill the disk on first boot.
 ///
 /// # Errors
-/// The size is too small, a program is missing, or a file cannot be written.
+/// Fails if the size is too small, a host tool is missing, or a file cannot be written.
 pub fn disk(
     raw: &Path,
     (format, gibibytes): (Format, u64),
@@ -39,11 +39,12 @@ pub fn disk(
     out: &Path,
 ) -> anyhow::Result<()> {
     let bytes = gibibytes.saturating_mul(1 << 30);
-    ensure!(bytes >= fs::metadata(raw)?.len(), "{gibibytes} GiB are less than the image has");
+    ensure!(bytes >= fs::metadata(raw)?.len(), "the requested disk size of {gibibytes} GiB is smaller than the image");
     let machine = config.map(podium_init::config::decode).transpose()?.map(|it| it.machine);
     ensure!(
         machine.is_none_or(|it| it.encryption.is_none()),
-        "machine.state.encryption: the config would lie beside STATE for all to read; give it as user data, or by `podium machine setup`"
+        "machine.state.encryption: an embedded config would be stored unencrypted next to STATE; supply it as user \
+         data or with `podium machine setup`"
     );
     let folder = tempfile::tempdir_in(out.parent().unwrap_or(Path::new(".")))?;
     let copy = folder.path().join("disk.raw");
@@ -69,11 +70,11 @@ pub fn disk(
     }
 }
 
-/// Writes a medium that boots the image, as a CD or from a stick. `init` knows it by its label, and finds `podium.efi` and
-/// `config.yaml` on it. `enrolment`: files that the firmware's menu is to find, too.
+/// Writes an installer ISO that boots from a CD or USB drive. `init` recognizes it by its label and reads `podium.efi` and `config.yaml`
+/// from it. `enrolment` holds Secure Boot key files to make available to the firmware's setup menu.
 ///
 /// # Errors
-/// xorriso is missing, or a file cannot be written.
+/// Fails if xorriso is missing or a file cannot be written.
 pub fn iso(
     uki: &[u8],
     config: Option<&str>,
@@ -86,7 +87,7 @@ pub fn iso(
     fs::write(root.join("podium.efi"), uki)?;
     config.map(|config| fs::write(root.join("config.yaml"), config)).transpose()?;
 
-    // Firmware reads FAT alone. With one image there is nothing for a boot manager to choose.
+    // Firmware reads only FAT. A single image needs no boot manager.
     let keys = enrolment.iter().map(|(name, bytes)| (format!("keys/{name}"), bytes.as_slice()));
     let files: EspFiles<'_> = keys.chain([(disk::LOADER.to_owned(), uki)]).collect();
     let mut fat = Cursor::new(vec![0; (uki.len() + (2 << 20)).next_multiple_of(1 << 20)]);
@@ -95,11 +96,12 @@ pub fn iso(
 
     let mut command = Command::new("xorriso");
     command.args(["-as", "mkisofs", "-quiet", "-rock", "-volid", "PODIUM", "-output"]).arg(out);
-    // The same bytes whoever makes it, and whenever: its ids follow from its time.
+    // Fix timestamps and owners for reproducibility. The ISO's IDs derive from its timestamp.
     command.env("SOURCE_DATE_EPOCH", ISO_SECONDS).env("TZ", "UTC");
     command.arg("--set_all_file_dates").arg(format!("={ISO_SECONDS}"));
     command.args(["-uid", "0", "-gid", "0", "-file-mode", "0644", "-dir-mode", "0755"]);
-    // A CD cannot say the size of so large a boot image. Firmware then takes the rest of the volume, which so includes the partition.
+    // A CD's boot catalog cannot express the size of a boot image this large. Firmware then uses the rest of the volume, so the volume
+    // must include the partition.
     command.args(["-partition_offset", "16"]);
     command.args(["-append_partition", "2", "0xef"]).arg(&boot).arg("-appended_part_as_gpt");
     command.args(["-e", "--interval:appended_partition_2:all::", "-no-emul-boot"]).arg(&root);

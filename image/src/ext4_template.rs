@@ -1,10 +1,10 @@
-//! The empty ext4 file systems that are written to a fresh STATE partition or to a volume's file, and then grown.
+//! ext4 templates: empty file systems that are written to a new STATE partition or volume file and then resized.
 //!
-//! There is no mkfs in the image, so they are made here, by mke2fs in a sparse file, with everything random
-//! or dated pinned down: UUID, hash seed and time. Each gets a UUID of its own where it is used.
+//! The image has no mkfs, so the build runs mke2fs on a sparse file, with a fixed UUID, hash seed and timestamp. Each file system gets a
+//! unique UUID when it is created from the template.
 //!
-//! Format: the magic, the file system's size in blocks (u32), the number of blocks that follow (u32), then each
-//! non-zero block of 4096 bytes after its number (u32); all little endian.
+//! Format (little endian): magic, file system size in blocks (u32), number of stored blocks (u32), then each non-zero 4096-byte block
+//! preceded by its block number (u32).
 
 use std::fs;
 use std::io;
@@ -17,13 +17,13 @@ use rustix::fs::{SeekFrom, seek};
 
 /// The first bytes of a template.
 pub const MAGIC: &[u8; 8] = b"PODEXT4\x01";
-/// ext4's block, which is also a page: smaller ones cost more metadata.
+/// ext4 block size, equal to the page size. Smaller blocks need more metadata.
 pub const BLOCK_BYTES: usize = 4096;
-/// The file system before it is grown. mke2fs sizes the journal by it: 16 MiB would be cramped for a Raft log that is
-/// synced all the time, and 512 MiB gives 64 MiB, while any disk that is of use is larger.
+/// Size of the file system before resizing, from which mke2fs derives the journal size. A 16 MiB journal would be too small for a
+/// constantly synced Raft log; 512 MiB gives 64 MiB, and any usable disk is larger.
 pub const SIZE_MIB: u32 = 512;
 
-/// Our own, so that the machine's mke2fs.conf has no say.
+/// Replaces the build host's mke2fs.conf, so that host settings cannot affect the result.
 const CONFIG: &str = "\
 [defaults]
     base_features = sparse_super,large_file,filetype,resize_inode,dir_index,ext_attr
@@ -35,49 +35,42 @@ const CONFIG: &str = "\
         features = has_journal,extent,huge_file,flex_bg,metadata_csum,metadata_csum_seed,64bit,dir_nlink,extra_isize
     }
 ";
-/// Fixed, because it is replaced on the machine.
+/// Placeholder UUID, replaced on the target machine.
 const UUID: &str = "706f6469-756d-4e5f-8374-617465000001";
 const HASH_SEED: &str = "706f6469-756d-4e5f-8374-617465000002";
 
-/// Why there is no template.
+/// Error creating an ext4 template.
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
     /// mke2fs could not be run.
     #[error("running mke2fs (package e2fsprogs)")]
     Run(#[source] io::Error),
-    /// mke2fs refused.
+    /// mke2fs exited with an error.
     #[error("mke2fs failed: {0}")]
     Failed(String),
     /// The scratch file could not be used.
     #[error("using the scratch file {path}")]
     Scratch {
-        /// Which.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
 }
 
-/// Makes the template of STATE, with a scratch file in `folder`.
-///
-/// # Errors
-/// [`TemplateError`].
+/// Creates the STATE template, using a scratch file in `folder`.
 pub fn make(folder: &Path) -> Result<Vec<u8>, TemplateError> {
-    // The reserve is of the template's 512 MiB; of what is added by growing, the kernel reserves whole percents, rounded down.
+    // The reserved percentage applies to the template's 512 MiB. For space added by resizing, the kernel rounds it down to a whole
+    // percent.
     format(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-m", "2", "-U", UUID])
 }
 
-/// Makes a template of volumes, with a scratch file in `folder`.
-///
-/// # Errors
-/// [`TemplateError`].
+/// Creates a volume template, using a scratch file in `folder`.
 pub fn make_volume(folder: &Path, template: VolumeTemplate) -> Result<Vec<u8>, TemplateError> {
     let uuid = uuid::Uuid::from_bytes(VOLUME_UUID).to_string();
     let journal = format!("size={}", template.journal_mib);
-    // What is added by growing has as many inodes in each group of 128 MiB as the first one, so a small one needs those of a whole group.
+    // Each 128 MiB block group added by resizing has as many inodes as the first, so even a small template needs a full group's inodes.
     let inodes = (template.size_mib.div_ceil(128) * 8192).to_string();
-    // With meta_bg no blocks are set aside for growing, and no limit to it.
+    // With meta_bg, resizing needs no reserved blocks and has no limit.
     let features = "meta_bg,^resize_inode";
     let arguments = ["-m", "0", "-U", &uuid, "-J", &journal, "-N", &inodes, "-O", features];
     format(folder, template.size_mib, &arguments)
@@ -95,7 +88,7 @@ fn format(folder: &Path, size_mib: u32, arguments: &[&str]) -> Result<Vec<u8>, T
     Ok(pack_blocks(size_bytes as usize / BLOCK_BYTES, blocks))
 }
 
-/// By their numbers. The holes between them are gigabytes, and are not read.
+/// Returns the non-zero blocks with their numbers. Skips holes, which span gigabytes.
 fn written_blocks(path: &Path) -> io::Result<Vec<(usize, [u8; BLOCK_BYTES])>> {
     let file = fs::File::open(path)?;
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random)?;
@@ -139,7 +132,7 @@ fn mke2fs(path: &Path, arguments: &[&str]) -> Result<(), TemplateError> {
     Err(TemplateError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }
 
-/// Keeps only the blocks that hold something.
+/// Packs a file system image as a template, omitting zero blocks.
 pub(crate) fn pack(image: &[u8]) -> Vec<u8> {
     pack_blocks(image.len() / BLOCK_BYTES, image.chunks_exact(BLOCK_BYTES).enumerate())
 }
@@ -163,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_templates_are_equal_and_small() {
+    fn state_template_is_reproducible_and_small() {
         let folder = tempfile::tempdir().expect("a folder");
         let first = make(folder.path()).expect("mke2fs is installed");
         let second = make(folder.path()).expect("mke2fs is installed");
@@ -172,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_of_volumes_are_reproducible_and_small() {
+    fn volume_templates_are_reproducible_and_small() {
         let folder = tempfile::tempdir().expect("a folder");
         for template in podium_init::ext4::VOLUMES {
             let make = || make_volume(folder.path(), template).expect("mke2fs is installed");

@@ -1,6 +1,6 @@
-//! Locked packages as verified files: from the cache, or else from the archive that apt knows.
+//! Fetcher for locked Debian packages, from the local cache or the configured apt archive.
 //!
-//! apt finds, downloads and authenticates; the lock's sha256 is checked on every use, so the cache need not be trusted.
+//! apt locates, downloads and authenticates packages. The locked SHA-256 is verified on every use, so the cache need not be trusted.
 
 use std::fs;
 use std::io;
@@ -10,70 +10,61 @@ use std::process::Command;
 use crate::bytes::sha256_hex;
 use crate::lock::{Input, Role};
 
-/// Why an input is not there.
+/// Error fetching a build input.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// The archive has moved on.
+    /// The locked version is no longer in the archive.
     #[error(
-        "{package} {version} has left the archive; the newest of its series is {newest}. \
-         Renew the lock with `podium image pin`, or allow newer inputs"
+        "{package} {version} is no longer in the Debian archive; the newest of its series is {newest}. Update the \
+         lock file with `podium image pin`, or allow newer inputs"
     )]
     Gone {
-        /// The package of the lock.
         package: String,
-        /// Its version in the lock.
+        /// The locked version.
         version: String,
-        /// What there is now, as `package version`; or that nothing is known.
+        /// The newest available `package version`, or a note that it is unknown.
         newest: String,
     },
-    /// The file is not the one that was locked.
-    #[error("{package} {version} has sha256 {found}, the lock says {locked}")]
+    /// The downloaded file does not match the locked checksum.
+    #[error("{package} {version} has sha256 {found}, but the lock file expects {locked}")]
     Checksum {
-        /// The package.
         package: String,
-        /// Its version.
         version: String,
-        /// Of the file.
         found: String,
-        /// Of the lock.
         locked: String,
     },
-    /// A tool of this machine has another version than the lock.
+    /// A tool on the build host differs from the locked version.
     #[error(
-        "this machine has {package} {found}, the lock says {locked}: the image would differ. \
-         Install that version, renew the lock with `podium image pin`, or allow newer inputs"
+        "the build host has {package} {found}, but the lock file expects {locked}: the image would differ. Install \
+         that version, update the lock file with `podium image pin`, or allow newer inputs"
     )]
     Tool {
-        /// The package.
         package: String,
-        /// What is installed.
+        /// The installed version.
         found: String,
-        /// What the lock wants.
+        /// The locked version.
         locked: String,
     },
     /// apt or dpkg could not be run, or failed.
     #[error("running {command}: {reason}")]
     Apt {
-        /// The command.
         command: String,
-        /// What it said.
+        /// The command's error message.
         reason: String,
     },
     /// The cache could not be used.
     #[error("using the cache file {path}")]
     Cache {
-        /// Which.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
 }
 
-/// The file of a locked package, verified.
+/// Fetches a locked package and verifies its checksum.
 ///
 /// # Errors
-/// [`FetchError::Gone`] when neither cache nor archive has it, and all others but [`FetchError::Tool`].
+/// Returns [`FetchError::Gone`] if neither the cache nor the archive has the package. Never returns [`FetchError::Tool`].
 pub fn locked(role: Role, input: &Input, cache: &Path) -> Result<Vec<u8>, FetchError> {
     let path = cache.join(format!("{}.deb", input.sha256));
     if let Ok(bytes) = fs::read(&path)
@@ -102,10 +93,7 @@ pub fn locked(role: Role, input: &Input, cache: &Path) -> Result<Vec<u8>, FetchE
     Ok(bytes)
 }
 
-/// The newest input for `role` that the archive has, ready to be locked.
-///
-/// # Errors
-/// [`FetchError::Apt`] and [`FetchError::Cache`].
+/// Returns a lock entry for the newest available input for `role`.
 pub fn latest(role: Role, cache: &Path) -> Result<Input, FetchError> {
     if !role.is_downloaded() {
         let package = role.series().to_owned();
@@ -128,10 +116,7 @@ pub fn latest(role: Role, cache: &Path) -> Result<Input, FetchError> {
     })
 }
 
-/// Refuses a tool whose version is not the locked one.
-///
-/// # Errors
-/// [`FetchError::Tool`] and [`FetchError::Apt`].
+/// Checks that the installed version of a host tool matches the lock file.
 pub fn check_tool(input: &Input) -> Result<(), FetchError> {
     let found = installed(&input.package)?;
     if found == input.version {
@@ -150,7 +135,7 @@ fn keep(path: &Path, bytes: &[u8]) -> Result<(), FetchError> {
     fs::rename(&partial, path).map_err(failed)
 }
 
-/// apt names the file by its own rules, so it downloads into an empty folder.
+/// Downloads a package into an empty directory, because apt chooses the file name.
 fn download(package: &str, version: &str, cache: &Path) -> Result<Vec<u8>, FetchError> {
     let folder = cache.join(format!("download-{package}-{}", std::process::id()));
     let failed = |source| FetchError::Cache { path: folder.clone(), source };
@@ -168,7 +153,7 @@ fn download(package: &str, version: &str, cache: &Path) -> Result<Vec<u8>, Fetch
         (Ok(_), Some(path)) => fs::read(path).map_err(failed),
         (Ok(_), None) => Err(FetchError::Apt {
             command: "apt-get download".to_owned(),
-            reason: "it left no file".to_owned(),
+            reason: "no file was downloaded".to_owned(),
         }),
         (Err(error), _) => Err(error),
     };
@@ -219,7 +204,7 @@ fn run(command: &mut Command) -> Result<String, FetchError> {
         .lines()
         .rev()
         .find(|line| !line.trim().is_empty())
-        .unwrap_or("it failed without a word")
+        .unwrap_or("the command failed without an error message")
         .to_owned();
     Err(FetchError::Apt { command: shown, reason })
 }

@@ -1,11 +1,11 @@
-//! Programs of the building machine, for formats that they keep better than we would.
+//! Helpers that run build host tools, used for formats that are not worth reimplementing.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 
-/// With these, an archive says nothing of who has made it, and when.
+/// tar options for reproducible archives, without owners or timestamps.
 pub(crate) const TAR_ALIKE: [&str; 6] = [
     "--sort=name",
     "--mtime=@0",
@@ -15,12 +15,12 @@ pub(crate) const TAR_ALIKE: [&str; 6] = [
     "--mode=u=rwX,go=rX",
 ];
 
-/// Runs one of Debian's `package` to its end.
+/// Runs a tool from the Debian `package` to completion.
 pub(crate) fn run(package: &str, command: &mut Command) -> anyhow::Result<()> {
     ask(package, command).map(drop)
 }
 
-/// The same, and gives what it has printed.
+/// Runs a tool to completion and returns its standard output.
 pub(crate) fn ask(package: &str, command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("running {name} (package {package})"))?;
@@ -28,7 +28,7 @@ pub(crate) fn ask(package: &str, command: &mut Command) -> anyhow::Result<String
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Copies a file, with holes for its zeroes. `to` may be a folder.
+/// Makes a sparse copy of a file. `to` may be a directory.
 pub(crate) fn copy_sparse(from: &Path, to: &Path) -> anyhow::Result<()> {
     run("coreutils", Command::new("cp").args(["--sparse=always", "--"]).args([from, to]))
 }

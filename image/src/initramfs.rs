@@ -1,19 +1,17 @@
-//! The initramfs: the machine's whole root file system.
+//! initramfs builder. The initramfs is the machine's entire root file system:
 //!
-//! | path | what |
-//! |---|---|
-//! | `/init`, `/node`, `/shim` | the three programs, and the only executables |
-//! | `/lib/modules/NAME.ko`, `/lib/modules/index` | kernel modules (see [`crate::modules`]) |
-//! | `/lib/podium/state.template` | the empty STATE file system (see [`crate::ext4_template`]) |
-//! | `/lib/modules/NAME.ko.xz`, `/lib/firmware/` | on metal: drivers that most machines never load, and what their cards ask for |
-//! | `/lib/podium/{small,medium,large}.template` | the empty file systems of volumes |
-//! | `/lib/podium/esp.template` | the EFI system partition without an image, for the installer |
-//! | `/lib/podium/signer` | if the image is signed: the public key |
-//! | `/lib/podium/loader.efi` | the boot manager, for machines that have an older one |
-//! | `/etc/ssl/certs/ca-certificates.crt` | the public certificate authorities |
-//! | `/etc/os-release`, `/etc/podium-release` | names and versions; the second has the kernel's and the build's time |
-//! | `/etc/resolv.conf` | a link to `/run/podium/resolv.conf`, which `init` keeps |
-//! | `/dev /proc /sys /run /tmp /var /newroot` | mount points |
+//! - `/init`, `/node`, `/shim`: the only executables
+//! - `/lib/modules/NAME.ko`, `/lib/modules/index`: kernel modules (see [`crate::modules`])
+//! - `/lib/podium/state.template`: the empty STATE file system (see [`crate::ext4_template`])
+//! - `/lib/modules/NAME.ko.xz`, `/lib/firmware/`: on bare metal, rarely loaded drivers and their device firmware
+//! - `/lib/podium/{small,medium,large}.template`: empty file systems for volumes
+//! - `/lib/podium/esp.template`: an EFI system partition without an OS image, for the installer
+//! - `/lib/podium/signer`: the public key, if the image is signed
+//! - `/lib/podium/loader.efi`: the boot manager, for updating machines that have an older one
+//! - `/etc/ssl/certs/ca-certificates.crt`: public CA certificates
+//! - `/etc/os-release`, `/etc/podium-release`: names and versions; the latter includes the kernel release and build time
+//! - `/etc/resolv.conf`: a symlink to `/run/podium/resolv.conf`, which `init` maintains
+//! - `/dev /proc /sys /run /tmp /var /newroot`: mount points
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -21,26 +19,26 @@ use std::io::{self, Write};
 use crate::cpio::{self, Node, Tree};
 use crate::modules::Modules;
 
-/// What goes into the initramfs.
+/// Inputs of the initramfs.
 #[derive(Clone, Copy, Debug)]
 pub struct Contents<'a> {
-    /// PID 1.
+    /// The PID 1 binary.
     pub init: &'a [u8],
-    /// The node program.
+    /// The node binary.
     pub node: &'a [u8],
-    /// The pods' shim.
+    /// The pod shim binary.
     pub shim: &'a [u8],
     /// Kernel modules and their index.
     pub modules: &'a Modules,
     /// The STATE template.
     pub template: &'a [u8],
-    /// PEM certificates of the public authorities.
+    /// Public CA certificates in PEM format.
     pub certificates: &'a [u8],
     /// systemd-boot.
     pub boot_manager: &'a [u8],
     /// Text of os-release(5).
     pub os_release: &'a str,
-    /// More files, by their paths; their folders are made.
+    /// Additional files by path. Parent directories are created.
     pub more: &'a BTreeMap<String, Vec<u8>>,
 }
 
@@ -61,12 +59,12 @@ const FOLDERS: &[&str] = &[
     "var",
 ];
 
-/// How hard zstd tries. The kernel unpacks all levels at the same speed.
+/// zstd compression level. The kernel decompresses all levels at the same speed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompressionLevel {
-    /// For a second: what is booted once.
+    /// Takes about a second. For images that are booted once.
     Small,
-    /// For half a minute, which saves megabytes: what ships.
+    /// Takes about 30 seconds and saves megabytes. For released images.
     Great,
 }
 
@@ -89,7 +87,7 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
             tree.insert(folder.to_owned(), Node::Folder(0o755));
         }
     }
-    // The kernel opens it for PID 1 before any devtmpfs is mounted.
+    // The kernel opens the console for PID 1 before devtmpfs is mounted.
     tree.insert("dev/console".to_owned(), Node::Device(0o600, 5, 1));
     tree.insert("dev/null".to_owned(), Node::Device(0o666, 1, 3));
     let mut file = |path: &str, bytes: &[u8]| {
@@ -115,10 +113,10 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     tree
 }
 
-/// The compressed archive.
+/// Serializes the tree as a zstd-compressed cpio archive.
 ///
 /// # Errors
-/// Those of the compressor; memory is the only one that happens.
+/// In practice the compressor fails only when out of memory.
 pub fn pack(tree: &Tree, effort: CompressionLevel) -> io::Result<Vec<u8>> {
     let archive = cpio::write(tree);
     let level = match effort {
@@ -137,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_three_executables_and_no_shell() {
+    fn initramfs_has_three_executables_and_no_shell() {
         let modules =
             Modules { files: [("overlay".to_owned(), vec![1])].into(), ..Modules::default() };
         let tree = tree(&Contents {

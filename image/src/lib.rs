@@ -1,18 +1,16 @@
-//! Builds the OS image: one UKI, its kernel and initramfs apart, and a disk image that boots it.
+//! OS image builder. Produces a unified kernel image (UKI), its kernel and initramfs as separate files, and a bootable disk image.
 //!
 //! ```text
 //! Debian packages ──lock──► fetch ──► deb ──► kernel, modules, stub, boot manager, certificates
 //! init, node, shim (static programs) ──► initramfs ──► uki ──► disk (ESP with systemd-boot and the UKI, STATE) ──► export
 //! ```
 //!
-//! [`build`] is a function of its inputs: the same programs, the same locked packages and the same version give the
-//! same bytes, in any folder, at any time, by any user. An image that is signed for Secure Boot has the
-//! time of its signature in it. It needs no root and no loop device. Nothing here boots
-//! anything: that is the rig's job. [`publish`] makes a release of images that are built, [`bundle`] a folder for places without internet.
+//! [`build`] is reproducible: the same binaries, locked packages and version produce the same bytes, regardless of directory, time or user.
+//! The exception is the signing time in an image signed for Secure Boot. The build needs neither root nor a loop device, and this crate
+//! never boots an image. [`publish`] turns built images into a release, and [`bundle`] creates a directory for air-gapped sites.
 //!
-//! The on-disk facts that other programs rely on (file names in the initramfs, partition names and types, the format
-//! of the module index and of the ext4 template) are documented where they are written. What an image says of itself, and the names of
-//! slots, are shared with `podium-init`.
+//! On-disk formats that other components rely on (initramfs paths, partition names and types, the module index and the ext4 template) are
+//! documented in the modules that write them. The image manifest and boot slot names are shared with `podium-init`.
 
 pub mod built_image;
 pub mod bundle;

@@ -1,32 +1,32 @@
-//! The lock file: every Debian package that goes into the image, and the one tool that shapes it.
+//! Image lock file: pins every Debian package in the image, and the one host tool that affects its contents.
 //!
-//! One line per input, fields separated by spaces: `role package version sha256 size_bytes`; a tool has only role,
-//! package and version. `#` begins a comment. The roles are fixed by [`Role`]; each appears once.
+//! Each line describes one input as `role package version sha256 size_bytes`; a tool has only the first three fields. `#` starts a comment.
+//! Each [`Role`] appears exactly once.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// What an input is for.
+/// Purpose of a build input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// The kernel and its modules, for virtual machines.
     Kernel,
-    /// The same with the drivers of real ones.
+    /// The kernel and its modules, with drivers for bare metal.
     MetalKernel,
     /// systemd's EFI stub and boot manager.
     Boot,
     /// The public certificate authorities.
     Certificates,
-    /// e2fsprogs of the building machine: another version may lay out the ext4 template differently.
+    /// The build host's e2fsprogs. A different version may lay out the ext4 template differently.
     Mke2fs,
 }
 
 impl Role {
-    /// All, in the order of the lock file.
+    /// All roles, in lock file order.
     pub const ALL: [Self; 5] =
         [Self::Kernel, Self::MetalKernel, Self::Boot, Self::Certificates, Self::Mke2fs];
 
-    /// The word in the lock file.
+    /// The role's keyword in the lock file.
     pub fn word(self) -> &'static str {
         match self {
             Self::Kernel => "kernel",
@@ -37,7 +37,7 @@ impl Role {
         }
     }
 
-    /// The package that names the newest version of this input: for the kernel a meta-package of the series.
+    /// The package that tracks the newest version of this input. For kernels, this is the series' meta-package.
     pub fn series(self) -> &'static str {
         match self {
             Self::Kernel => "linux-image-6.12-cloud-amd64",
@@ -48,7 +48,7 @@ impl Role {
         }
     }
 
-    /// Whether the input is taken from the archive; otherwise it is a program of the building machine.
+    /// Returns true for a package from the archive, and false for a build host tool.
     pub fn is_downloaded(self) -> bool {
         match self {
             Self::Kernel | Self::MetalKernel | Self::Boot | Self::Certificates => true,
@@ -64,28 +64,26 @@ pub struct Input {
     pub package: String,
     /// Debian's version.
     pub version: String,
-    /// Of the package file; empty for a tool.
+    /// Checksum of the package file; empty for a tool.
     pub sha256: String,
-    /// Of the package file; 0 for a tool.
+    /// Size of the package file; 0 for a tool.
     pub size_bytes: u64,
 }
 
 /// All locked inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
-    /// By role.
     pub inputs: BTreeMap<Role, Input>,
 }
 
-/// Why a lock file cannot be used.
+/// Error parsing a lock file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
     /// A line has the wrong fields.
     #[error("line {line} of the lock file: {reason}")]
     Line {
-        /// From 1.
+        /// 1-based line number.
         line: usize,
-        /// What is wrong.
         reason: String,
     },
     /// A role has no line.
@@ -94,10 +92,7 @@ pub enum LockError {
 }
 
 impl Lock {
-    /// Reads a lock file.
-    ///
-    /// # Errors
-    /// [`LockError`].
+    /// Parses a lock file.
     pub fn parse(text: &str) -> Result<Self, LockError> {
         let mut inputs = BTreeMap::new();
         for (number, line) in text.lines().enumerate() {
@@ -110,7 +105,7 @@ impl Lock {
             if inputs.insert(role, input).is_some() {
                 return Err(LockError::Line {
                     line: number + 1,
-                    reason: format!("{} stands twice", role.word()),
+                    reason: format!("duplicate role {}", role.word()),
                 });
             }
         }
@@ -120,10 +115,7 @@ impl Lock {
         Ok(Self { inputs })
     }
 
-    /// The input for `role`.
-    ///
-    /// # Errors
-    /// [`LockError::Missing`].
+    /// Returns the input for `role`.
     pub fn input(&self, role: Role) -> Result<&Input, LockError> {
         self.inputs.get(&role).ok_or(LockError::Missing(role.word()))
     }
@@ -153,7 +145,7 @@ fn parse_line(line: &str) -> Result<(Role, Input), String> {
     let role = Role::ALL
         .into_iter()
         .find(|role| role.word() == word)
-        .ok_or(format!("{word:?} is no known role"))?;
+        .ok_or(format!("unknown role {word:?}"))?;
     let mut next =
         |what: &str| fields.next().map(str::to_owned).ok_or(format!("{what} is missing"));
     let package = next("the package")?;
@@ -162,12 +154,12 @@ fn parse_line(line: &str) -> Result<(Role, Input), String> {
     if role.is_downloaded() {
         sha256 = next("the sha256")?;
         if sha256.len() != 64 || !sha256.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(format!("{sha256:?} is no sha256"));
+            return Err(format!("{sha256:?} is not a valid sha256"));
         }
-        size_bytes = next("the size")?.parse().map_err(|_| "the size is no number".to_owned())?;
+        size_bytes = next("the size")?.parse().map_err(|_| "the size is not a number".to_owned())?;
     }
     match fields.next() {
-        Some(extra) => Err(format!("{extra:?} is one field too many")),
+        Some(extra) => Err(format!("unexpected extra field {extra:?}")),
         None => Ok((role, Input { package, version, sha256, size_bytes })),
     }
 }
@@ -185,21 +177,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_written_as_it_is_read() {
+    fn lock_file_round_trips() {
         let lock = Lock::parse(&example()).expect("a good lock");
         assert_eq!(Lock::parse(&lock.to_string()), Ok(lock));
     }
 
     #[test]
-    fn a_lock_without_a_role_is_refused() {
+    fn lock_file_with_missing_role_is_rejected() {
         let text = example().replace("boot sd", "# boot sd");
         assert_eq!(Lock::parse(&text), Err(LockError::Missing("boot")));
     }
 
     #[test]
-    fn a_bad_line_is_named() {
+    fn parse_error_reports_line_number() {
         let text = example().replace(" 6\n", " six\n");
-        let reason = "the size is no number".to_owned();
+        let reason = "the size is not a number".to_owned();
         assert_eq!(Lock::parse(&text), Err(LockError::Line { line: 3, reason }));
     }
 }

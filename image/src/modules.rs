@@ -1,16 +1,16 @@
-//! The kernel modules of the image: selection, dependencies, and the index that `init` loads them by.
+//! Kernel module selection, dependency resolution and the module index for `init` (the counterpart of depmod).
 //!
-//! Debian's package has no modules.dep, so dependencies come from the modules' own `.modinfo`. The modules are carried
-//! decompressed: the initramfs is compressed as a whole, and the kernel's xz decoder is slow where it matters most,
-//! under emulation. `init` deletes a module's file once it is loaded, so the size costs nothing for long. On metal most drivers
-//! are never loaded, and stay in memory for what may be plugged in: those stay compressed, as do those of volumes everywhere.
+//! Debian's package has no modules.dep, so dependencies come from each module's `.modinfo`. Modules are stored decompressed, because the
+//! initramfs is compressed as a whole and the kernel's xz decoder is slow under emulation. `init` deletes each module file after loading
+//! it, which frees the memory. Most bare-metal drivers are never loaded but remain in memory for hotplug, so they stay compressed, as do
+//! volume drivers in every image.
 //!
-//! The index is a text file, one fact per line:
+//! The index is a text file with one record per line:
 //!
 //! ```text
-//! module NAME DEPENDENCY…      names as in file names; all dependencies, each after its own
+//! module NAME DEPENDENCY…      names as in file names; transitive dependencies in load order
 //! alias PATTERN NAME           a glob on a device's modalias
-//! load WHEN NAME               a word of `LoadStage`
+//! load WHEN NAME               WHEN is a `LoadStage` keyword
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,47 +25,42 @@ mod metal;
 
 pub use list::{BUSES, LoadStage, ModuleSpec, WANTED};
 
-/// Why the modules cannot be selected.
+/// Error selecting kernel modules.
 #[derive(Debug, thiserror::Error)]
 pub enum ModuleError {
     /// The kernel has no such module.
     #[error("the kernel package has no module {name}, needed by {needed_by}")]
     Missing {
-        /// The module.
         name: String,
-        /// Who wants it.
+        /// The module or list that requires the missing module.
         needed_by: String,
     },
     /// A module's file cannot be decompressed.
     #[error("decompressing the module {name}")]
     Decompress {
-        /// The module.
         name: String,
-        /// Why.
         #[source]
         source: DebError,
     },
     /// A module's file cannot be read.
     #[error("reading the module {name}")]
     Elf {
-        /// The module.
         name: String,
-        /// Why.
         #[source]
         source: ElfError,
     },
-    /// Modules need each other in a circle.
+    /// The module dependencies form a cycle.
     #[error("the module {0} depends on itself")]
     Circle(String),
-    /// The image for metal would not drive one of `cards.txt`.
+    /// The bare-metal image has no driver for a device listed in `cards.txt`.
     #[error("no driver for {0}")]
     Card(String),
 }
 
-/// What a module says about itself.
+/// Metadata from a module's `.modinfo` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModuleInfo {
-    /// Direct dependencies, required and wished for before it, by canonical name.
+    /// Direct hard and soft dependencies, by canonical name.
     pub depends: Vec<String>,
     /// Globs on modaliases.
     pub aliases: Vec<String>,
@@ -76,9 +71,9 @@ pub struct ModuleInfo {
 pub struct Modules {
     /// The files by canonical name (dashes as underscores), decompressed.
     pub files: BTreeMap<String, Vec<u8>>,
-    /// Those that are left as Debian has compressed them.
+    /// Modules that keep Debian's xz compression.
     pub packed: BTreeMap<String, Vec<u8>>,
-    /// The text for `init`.
+    /// The module index that `init` reads.
     pub index: String,
 }
 
@@ -87,14 +82,14 @@ pub fn canonical(name: &str) -> String {
     name.replace('-', "_")
 }
 
-/// The drivers that a kernel has built in, by its list of them (`kernel/drivers/nvme/host/nvme.ko` for each).
+/// Parses the kernel's list of built-in modules, which has lines like `kernel/drivers/nvme/host/nvme.ko`.
 pub fn built_in(list: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(list);
     let files = text.lines().filter_map(|path| path.rsplit('/').next()?.strip_suffix(".ko"));
     files.map(canonical).collect()
 }
 
-/// Reads the `.modinfo` section: `key=value` strings, each ended by a zero byte.
+/// Parses the `.modinfo` section: NUL-terminated `key=value` strings.
 pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
     let mut info = ModuleInfo::default();
     for entry in section.split(|byte| *byte == 0) {
@@ -112,14 +107,14 @@ pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
     info
 }
 
-/// What an image for this hardware has, and `more` by their names; without what its kernel has `built_in`.
+/// Returns the modules for this hardware plus those named in `more`, excluding those that are `built_in`.
 pub fn list<'a>(
     hardware: Hardware,
     more: &'a [String],
     built_in: &[String],
 ) -> Vec<ModuleSpec<'a>> {
     let metal = metal::all().filter(|_| hardware == Hardware::Metal);
-    let more = more.iter().map(|name| list::wanted(name, LoadStage::Hardware, "asked for"));
+    let more = more.iter().map(|name| list::wanted(name, LoadStage::Hardware, "requested in the build options"));
     let mut all: Vec<ModuleSpec<'a>> = WANTED.to_vec();
     all.extend(metal.collect::<Vec<_>>());
     all.extend(more);
@@ -127,10 +122,7 @@ pub fn list<'a>(
     all
 }
 
-/// Selects `wanted` and all that they need from the kernel package's files (`…/NAME.ko.xz` by path).
-///
-/// # Errors
-/// [`ModuleError`].
+/// Selects `wanted` and their dependencies from the kernel package's files (`…/NAME.ko.xz` by path).
 pub fn select(
     package: &deb::Tree,
     wanted: &[ModuleSpec],
@@ -181,10 +173,7 @@ pub fn select(
     Ok(Modules { files, packed, index: index(&infos, wanted, &buses)? })
 }
 
-/// Writes the index, with the aliases of these buses.
-///
-/// # Errors
-/// [`ModuleError::Circle`].
+/// Generates the module index, with aliases for the given buses only. Fails on a dependency cycle.
 pub fn index(
     infos: &BTreeMap<String, ModuleInfo>,
     wanted: &[ModuleSpec],
@@ -213,7 +202,7 @@ pub fn index(
     Ok(text)
 }
 
-/// Appends `name` after everything it needs.
+/// Appends `name` after its transitive dependencies.
 fn closure(
     infos: &BTreeMap<String, ModuleInfo>,
     name: &str,
@@ -254,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn built_in_drivers_have_the_names_of_modules() {
+    fn built_in_list_yields_canonical_module_names() {
         let list = b"kernel/drivers/nvme/host/nvme-core.ko\nkernel/fs/fat/fat.ko\n";
         assert_eq!(built_in(list), ["nvme_core", "fat"]);
     }
 
     #[test]
-    fn dependencies_come_in_loading_order() {
+    fn index_lists_dependencies_in_load_order() {
         let infos = BTreeMap::from([
             ("virtio_net".to_owned(), info(&["net_failover"], &["virtio:d00000001v*", "net-pf-1"])),
             ("net_failover".to_owned(), info(&["failover"], &[])),
@@ -275,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_an_error() {
+    fn dependency_cycle_is_rejected() {
         let infos = BTreeMap::from([
             ("a".to_owned(), info(&["b"], &[])),
             ("b".to_owned(), info(&["a"], &[])),
@@ -284,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_that_the_kernel_lacks_is_named() {
+    fn missing_module_error_names_the_module() {
         let wanted = [ModuleSpec { name: "no-such", when: LoadStage::Early, reason: "a test" }];
         let error = select(&deb::Tree::new(), &wanted, Hardware::Cloud).expect_err("nothing there");
         assert_eq!(

@@ -1,9 +1,9 @@
-//! The texts by which an image calls itself, inside and outside of its initramfs.
+//! Release metadata of an image (os-release and build ID), stored both inside and outside its initramfs.
 
 use podium_init::os_image::{BuildId, OsVersion};
 use sha2::{Digest as _, Sha256};
 
-/// Text of os-release(5). The boot manager reads it, too: it takes the newest `IMAGE_VERSION`. `built`: seconds since 1970.
+/// Renders os-release(5). The boot manager also reads it and picks the highest `IMAGE_VERSION`. `built` is in Unix seconds.
 pub fn os_release(version: OsVersion, built: u64) -> String {
     format!(
         "ID=podium\nNAME=Podium\nPRETTY_NAME=\"Podium {version}\"\nVERSION_ID={version}\nIMAGE_ID=podium\n\
@@ -26,7 +26,7 @@ pub fn build_id(parts: &[&[u8]]) -> BuildId {
     BuildId(hash.finalize().iter().take(8).fold(0, |id, byte| (id << 8) | u64::from(*byte)))
 }
 
-/// When an image was built, by its os-release.
+/// Extracts the build time from an image's os-release.
 pub fn built(os_release: &str) -> Option<u64> {
     os_release.lines().find_map(|line| line.strip_prefix("BUILD_ID="))?.parse().ok()
 }

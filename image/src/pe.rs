@@ -1,16 +1,15 @@
-//! Appends sections to a PE file (an EFI program), as a unified kernel image needs: nothing is moved, no code changes.
+//! PE section writer: appends sections to an EFI executable to form a unified kernel image, without moving or changing existing code.
 //!
-//! Microsoft's "PE Format": the section table follows the optional header and must stay inside SizeOfHeaders, so the
-//! stub must have been linked with room to spare; systemd's is. Sections get the next free addresses, aligned as the
-//! file says, and SizeOfImage grows accordingly. Reading them is [`podium_init::os_image::sections`]' job.
+//! Per Microsoft's "PE Format", the section table follows the optional header and must fit in SizeOfHeaders, so the stub must be linked
+//! with spare header space, as systemd's is. New sections get the next free aligned addresses, and SizeOfImage grows accordingly.
+//! [`podium_init::os_image::sections`] reads them back.
 
 use crate::bytes::{self, Truncated, align};
 
-/// Why sections could not be appended.
+/// Error appending PE sections.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeError {
-    /// Another kind of file.
-    #[error("the file is no 64-bit PE program")]
+    #[error("the file is not a 64-bit PE executable")]
     Magic,
     /// The file ends early.
     #[error("reading the PE headers")]
@@ -18,16 +17,16 @@ pub enum PeError {
     /// Names are at most eight bytes.
     #[error("section name {0:?} is longer than 8 bytes")]
     Name(String),
-    /// The headers have no room left.
-    #[error("the headers have room for {room} more sections, {wanted} are wanted")]
+    /// The section table is full.
+    #[error("the PE headers have space for {room} more sections, but {wanted} are needed")]
     Room {
         /// Free entries.
         room: usize,
-        /// Wanted entries.
+        /// Required entries.
         wanted: usize,
     },
     /// The result would be beyond 4 GiB.
-    #[error("the program would exceed 4 GiB")]
+    #[error("the PE file would exceed 4 GiB")]
     Size,
 }
 
@@ -35,7 +34,7 @@ const SECTION_HEADER_BYTES: usize = 40;
 /// Initialised data, readable.
 const CHARACTERISTICS: u32 = 0x4000_0040;
 
-/// Where the fields of the headers are.
+/// Offsets and sizes from the PE headers.
 struct Layout {
     pe: usize,
     sections: usize,
@@ -64,10 +63,7 @@ fn layout(file: &[u8]) -> Result<Layout, PeError> {
     })
 }
 
-/// The file with `sections` (name, contents) appended in order.
-///
-/// # Errors
-/// [`PeError`].
+/// Returns the file with `sections` (name, contents) appended in order.
 pub fn append(file: &[u8], sections: &[(&str, &[u8])]) -> Result<Vec<u8>, PeError> {
     let layout = layout(file)?;
     let used = layout.table + layout.sections * SECTION_HEADER_BYTES;
@@ -169,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn full_headers_are_refused() {
+    fn append_fails_when_section_table_is_full() {
         assert_eq!(
             append(&program(0x140), &[(".a", b"")]),
             Err(PeError::Room { room: 0, wanted: 1 })
@@ -181,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn the_real_stub_has_room_for_a_uki() {
+    fn systemd_stub_has_space_for_uki_sections() {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
         let names = [".podium", ".cmdline", ".uname", ".initrd", ".linux", ".osrel"];
         let uki = append(&stub, &names.map(|name| (name, name.as_bytes()))).expect("room");
         let found = sections(&uki).expect("headers");
         assert_eq!(found.len(), sections(&stub).expect("headers").len() + names.len());
         let first = found.iter().find(|section| section.name == ".podium").expect("it is there");
-        // A manifest names all drivers: some kilobytes.
+        // The manifest lists every driver, which takes several kilobytes.
         assert!(first.offset + 64 * 1024 < HEAD_BYTES, "the stub has grown: {first:?}");
     }
 }

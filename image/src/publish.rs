@@ -1,6 +1,6 @@
-//! A release: one folder with all that is given to others, and what lets them believe it. docs/releases.md has its files.
+//! Release builder: writes all distributed artifacts, checksums and signatures to one directory. docs/releases.md lists the files.
 //!
-//! The same images, programs, commit and key give the same bytes. Nothing is compiled here, and nothing uploaded.
+//! The same images, binaries, commit and key produce the same bytes. This module neither compiles nor uploads anything.
 
 mod artifact;
 mod formats;
@@ -22,22 +22,21 @@ use crate::{Hardware, checksums, derive};
 use git_history::Commit;
 use sbom::Components;
 
-/// What a release is made of.
+/// Inputs of a release.
 #[derive(Debug)]
 pub struct Options {
-    /// The checkout that images and programs were built from.
+    /// The checkout that the images and binaries were built from.
     pub project: PathBuf,
-    /// As `0.1.0`; each image must say the same.
+    /// Release version, such as `0.1.0`. Every image must have this version.
     pub version: String,
     /// At most one for each [`Hardware`].
     pub images: Vec<BuiltImage>,
-    /// A folder as `/usr/local`, with `podium` and what belongs to it.
+    /// A directory laid out like `/usr/local`, with `podium` and its supporting files.
     pub programs: PathBuf,
-    /// What signs it.
     pub key: SigningKey,
-    /// Whether that is a key that nobody keeps; the name of its file says so then.
+    /// True if the signing key is ephemeral, which the key's file name then indicates.
     pub is_thrown_away: bool,
-    /// Where the folder will be on the web. With it, there is a file for a cluster's channel.
+    /// Base URL at which the release will be published. If set, an upgrade channel file is generated.
     pub url: Option<String>,
 }
 
@@ -54,10 +53,10 @@ struct OsImage<'a> {
     packages: Lock,
 }
 
-/// Makes the folder `out`, and gives the text of its `SHA256SUMS`.
+/// Writes the release to the new directory `out` and returns the contents of its `SHA256SUMS`.
 ///
 /// # Errors
-/// The folder exists, an image is of another version, or a program is missing or fails.
+/// Fails if the directory exists, an image has a different version, or a host tool is missing or fails.
 pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     let Options { project, version, key, .. } = options;
     let images = options.images.iter().map(|built| OsImage::read(built, options));
@@ -94,7 +93,7 @@ impl<'a> OsImage<'a> {
         let (version, name) = (&options.version, built.uki.display());
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
         let own = Manifest::read(&uki).with_context(|| name.to_string())?.version;
-        ensure!(own.to_string() == *version, "{name} is version {own}, and the release {version}");
+        ensure!(own.to_string() == *version, "{name} is version {own}, but the release is version {version}");
         let list = built.uki.with_file_name(PACKAGES);
         let packages = fs::read_to_string(&list)
             .with_context(|| format!("{}: build the image again", list.display()))?;
@@ -119,7 +118,7 @@ impl<'a> OsImage<'a> {
         folder.join(self.name(ending))
     }
 
-    /// What a ClusterUpgrade's `spec.channel` reads.
+    /// Renders the channel file that a ClusterUpgrade's `spec.channel` points to.
     fn channel(&self, version: &str, url: &str) -> String {
         let url = format!("{}/{}", url.trim_end_matches('/'), self.name(".efi"));
         let image = json!({"digest": self.digest, "signature": self.signature, "url": url});

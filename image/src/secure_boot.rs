@@ -1,8 +1,8 @@
-//! One's own key for Secure Boot: it signs the boot manager and the image, is what firmware is told to trust, and vouches for the image
-//! to TPMs ([`podium_init::sealing`]).
+//! UEFI Secure Boot signing with a user-owned key. The key is enrolled in firmware, and signs the boot manager, the image and the image's
+//! TPM PCR policy ([`podium_init::sealing`]).
 //!
-//! Firmware wants RSA, Authenticode and PKCS #7, each in its own dialect: openssl and sbsigntools speak them. What upgrades are signed with
-//! is [`crate::sign`]'s.
+//! Firmware requires specific variants of RSA, Authenticode and PKCS #7, which openssl and sbsigntools produce. Upgrade signatures are
+//! separate: see [`crate::sign`].
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -21,24 +21,25 @@ use crate::{host_tools, sign};
 
 const KEY: &str = "signing.key";
 const CERTIFICATE: &str = "signing.crt";
-/// The same for the menus of firmware.
+/// The certificate in DER format, for firmware setup menus.
 const CERTIFICATE_DER: &str = "signing.der";
-/// Who may boot, who may change that, and who may change that (UEFI 2.10, 32.3).
+/// Secure Boot variables: signature database, key exchange key and platform key (UEFI 2.10, 32.3).
 const VARIABLES: [&str; 3] = ["db", "KEK", "PK"];
-/// Of the entries in those: only a name.
+/// Owner GUID of the signature list entries. It is only an identifier.
 const OWNER: &str = "706f6469-756d-4e5f-836b-657973000000";
-/// The only size that all firmware and all TPMs take.
+/// RSA-2048, the only key size that all firmware and TPMs support.
 const MODULUS_BYTES: usize = 256;
 
-/// A folder with a key, its certificate, and the files that enrol it.
+/// A directory with a Secure Boot key, its certificate and its enrollment files.
 #[derive(Clone, Debug)]
 pub struct Signer(PathBuf);
 
 impl Signer {
-    /// Makes a new folder. `others`: certificates in DER of who else may boot, as the signer of the cards' own firmware.
+    /// Generates a key in a new directory. `others` are additional DER certificates to trust for booting, such as the signer of option
+    /// ROMs.
     ///
     /// # Errors
-    /// The folder is there already, or a program is missing.
+    /// Fails if the directory exists or a host tool is missing.
     pub fn create(folder: &Path, others: &[PathBuf]) -> anyhow::Result<Self> {
         DirBuilder::new()
             .mode(0o700)
@@ -49,7 +50,7 @@ impl Signer {
             let mut command = Command::new(words.next().unwrap_or_default());
             host_tools::run(package, command.args(words).current_dir(folder))
         };
-        // Firmware looks at no dates.
+        // Firmware ignores certificate validity dates.
         let new = "openssl req -x509 -newkey rsa:2048 -nodes -sha256 -days 36500 -subj /CN=Podium";
         run("openssl", format!("{new} -keyout {KEY} -out {CERTIFICATE}"))?;
         run(
@@ -72,10 +73,10 @@ impl Signer {
         Self::open(folder)
     }
 
-    /// One that was made before.
+    /// Opens an existing key directory.
     ///
     /// # Errors
-    /// It has no such key as is needed.
+    /// Fails unless the directory contains an RSA-2048 key.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         let signer = Self(folder.to_owned());
         let bytes = signer.modulus()?.len();
@@ -83,22 +84,19 @@ impl Signer {
         Ok(signer)
     }
 
-    /// The files that enrol the key, by their names.
-    ///
-    /// # Errors
-    /// One is missing.
+    /// Returns the names and contents of the key enrollment files.
     pub fn enrolment(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let names = VARIABLES.iter().map(|variable| format!("{variable}.auth"));
         let names = names.chain([CERTIFICATE_DER.to_owned()]);
         names.map(|name| Ok((name.clone(), self.read(&name)?))).collect()
     }
 
-    /// The public key, as PID 1 hands it to a TPM.
+    /// Returns the public key's modulus, which PID 1 loads into the TPM.
     pub(crate) fn modulus(&self) -> anyhow::Result<Vec<u8>> {
         Ok(PublicKeyComponents::<Vec<u8>>::from(self.key()?.public()).n)
     }
 
-    /// A program for UEFI, with a signature behind it.
+    /// Returns the EFI executable with a signature appended.
     pub(crate) fn sign(&self, program: &[u8]) -> anyhow::Result<Vec<u8>> {
         let folder = tempfile::tempdir()?;
         let (plain, signed) = (folder.path().join("plain"), folder.path().join("signed"));
@@ -109,7 +107,7 @@ impl Signer {
         Ok(fs::read(signed)?)
     }
 
-    /// The section `.pcrsig` of an image whose stub measures these, as systemd-measure(1) writes it.
+    /// Signs the PCR policy for the sections that the stub measures. Returns the `.pcrsig` section in the format of systemd-measure(1).
     pub(crate) fn vouch(&self, measured: &[(&str, &[u8])]) -> anyhow::Result<String> {
         let (policy, mut signature) = (sealing::policy(measured), vec![0; MODULUS_BYTES]);
         let signed =

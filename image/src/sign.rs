@@ -1,6 +1,6 @@
-//! Signatures of images: Ed25519 over [`podium_init::os_image::signed_line`], as `openssl pkeyutl -sign -rawin` makes them too.
+//! OS image signing: Ed25519 over [`podium_init::os_image::signed_line`], compatible with `openssl pkeyutl -sign -rawin`.
 //!
-//! Keys are PKCS #8 in PEM (RFC 8410), which is what `openssl genpkey -algorithm ed25519` writes.
+//! Keys are PEM-encoded PKCS #8 (RFC 8410), as written by `openssl genpkey -algorithm ed25519`.
 
 use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
@@ -10,23 +10,23 @@ use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use sha2::{Digest as _, Sha256};
 
-/// Everything in front of the 32 secret bytes.
+/// DER prefix of the 32-byte private key.
 const HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
-/// Everything in front of the 32 bytes of a public key.
+/// DER prefix of the 32-byte public key.
 const PUBLIC_HEAD: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 const LABEL: &str = "PRIVATE KEY";
 
-/// Whoever has it can have machines run anything.
+/// Private key for signing OS images. Its holder can run arbitrary code on machines that trust it.
 #[derive(Debug)]
 pub struct SigningKey(Ed25519KeyPair);
 
-/// A new key, as PEM.
+/// Generates a key in PEM format.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// Fails if the system's random number generator fails.
 pub fn new_key() -> anyhow::Result<String> {
     let secret: [u8; 32] =
         ring::rand::generate(&SystemRandom::new()).map_err(|error| anyhow!("{error}"))?.expose();
@@ -34,35 +34,33 @@ pub fn new_key() -> anyhow::Result<String> {
     Ok(format!("-----BEGIN {LABEL}-----\n{body}\n-----END {LABEL}-----\n"))
 }
 
-/// What is between the two lines of PEM.
+/// Decodes the body of a PEM file.
 pub(crate) fn der_of(pem: &str) -> anyhow::Result<Vec<u8>> {
     let body: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
-    STANDARD.decode(body.trim()).context("the key is no PEM")
+    STANDARD.decode(body.trim()).context("the key is not valid PEM")
 }
 
 impl SigningKey {
-    /// Reads a key.
-    ///
-    /// # Errors
-    /// It is none, or another kind of key.
+    /// Parses a PEM-encoded Ed25519 private key.
     pub fn read(pem: &str) -> anyhow::Result<Self> {
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der_of(pem)?)
             .map_err(|error| anyhow!("the key is not Ed25519: {error}"))?;
         Ok(Self(pair))
     }
 
-    /// What belongs into `cluster.upgradeKeys`.
+    /// Returns the public key in the format of `cluster.upgradeKeys`.
     pub fn public(&self) -> String {
         STANDARD.encode(self.0.public_key())
     }
 
-    /// The same as openssl reads it.
+    /// Returns the public key in PEM format, for openssl.
     pub(crate) fn public_pem(&self) -> String {
         let body = STANDARD.encode([PUBLIC_HEAD.as_slice(), self.0.public_key().as_ref()].concat());
         format!("-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n")
     }
 
-    /// The signature of a release's checksums, 64 bytes. They begin with a digest, so it is never one of an image.
+    /// Returns the 64-byte signature of a release's checksum file. That file starts with a digest, so the signature is never valid for an
+    /// image.
     pub(crate) fn sign_sums(&self, text: &str) -> Vec<u8> {
         self.0.sign(text.as_bytes()).as_ref().to_vec()
     }
@@ -81,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_of_the_image_s_digest_and_of_this_key() {
+    fn signature_is_bound_to_image_digest_and_key() {
         let key = SigningKey::read(&new_key().expect("a key")).expect("readable");
         let signature = STANDARD.decode(key.sign(b"an image")).expect("base64");
         let public = STANDARD.decode(key.public()).expect("base64");
@@ -95,7 +93,7 @@ mod tests {
 
     /// The first key of RFC 8410, section 10.3.
     #[test]
-    fn a_key_of_openssl_is_read() {
+    fn openssl_key_is_parsed() {
         let pem = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n-----END PRIVATE KEY-----\n";
         let key = SigningKey::read(pem).expect("a key");
         assert_eq!(key.public(), "Gb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=");

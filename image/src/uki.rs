@@ -9,15 +9,15 @@ use sha2::{Digest as _, Sha256};
 use crate::pe;
 use crate::secure_boot::Signer;
 
-/// The command line that every boot of the image uses.
+/// Kernel command line for every boot of the image.
 ///
-/// - `console=`: the last one is `/dev/console`; servers and virtual machines have a serial port, people a screen.
-/// - `quiet`: PID 1 speaks for itself; warnings still show.
-/// - `cryptomgr.notests=1`: half a second of self-tests under emulation, of algorithms that Debian tested.
-/// - `no_timer_check`: the kernel's search for timers that are wired wrongly, as before 2005, gives up on an emulated machine
-///   whose host is busy, and then does not boot.
-/// - `printk.devkmsg=on`: what our programs say goes into the kernel's log, and none of it is left out for being much.
-/// - `panic=10`: a kernel that panics tries again, after it could be read.
+/// - `console=`: a screen, and a serial port for servers and VMs. The last entry becomes `/dev/console`.
+/// - `quiet`: PID 1 prints its own progress; kernel warnings still appear.
+/// - `cryptomgr.notests=1`: skips self-tests that take half a second under emulation, for algorithms that Debian has tested.
+/// - `no_timer_check`: the kernel's check for miswired timers (hardware from before 2005) fails under emulation on a busy host, which
+///   aborts the boot.
+/// - `printk.devkmsg=on`: Podium's processes write to the kernel log, and must not be rate-limited.
+/// - `panic=10`: reboots after a kernel panic, leaving time to read the message.
 pub const CMDLINE: &str = "console=tty0 console=ttyS0,115200 quiet cryptomgr.notests=1 no_timer_check printk.devkmsg=on panic=10 rdinit=/init";
 
 /// The parts of a UKI.
@@ -25,7 +25,7 @@ pub const CMDLINE: &str = "console=tty0 console=ttyS0,115200 quiet cryptomgr.not
 pub struct UkiSections<'a> {
     /// systemd's `linuxx64.efi.stub`.
     pub stub: &'a [u8],
-    /// What the image says of itself; the digests of its contents are added.
+    /// The image manifest. Content digests are added during assembly.
     pub manifest: &'a Manifest,
     /// Usually [`CMDLINE`].
     pub command_line: &'a str,
@@ -33,18 +33,17 @@ pub struct UkiSections<'a> {
     pub os_release: &'a str,
     /// The kernel's release.
     pub uname: &'a str,
-    /// The kernel.
     pub kernel: &'a [u8],
     /// The compressed initramfs.
     pub initramfs: &'a [u8],
-    /// Who signs it, for firmware and for TPMs.
+    /// Key for the Secure Boot and TPM policy signatures.
     pub signer: Option<&'a Signer>,
 }
 
-/// The EFI file.
+/// Assembles the UKI.
 ///
 /// # Errors
-/// The stub has no room for the sections, or it cannot be signed.
+/// Fails if the stub has no space for the sections or signing fails.
 pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let digest = |bytes: &[u8]| -> [u8; 32] { Sha256::digest(bytes).into() };
     let contents = BTreeMap::from([
@@ -55,14 +54,14 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let (kernel, initramfs) = ((".linux", parts.kernel), (".initrd", parts.initramfs));
     let command_line = (".cmdline", parts.command_line.as_bytes());
     let os_release = (".osrel", parts.os_release.as_bytes());
-    // What the stub measures, in its order.
+    // The sections that the stub measures, in measurement order.
     let vouched = parts.signer.map(|it| it.vouch(&[kernel, os_release, command_line, initramfs]));
     let vouched = vouched.transpose()?;
-    // First: whoever is offered an image reads its beginning only.
+    // The manifest goes first, so that an image can be checked by reading only its start.
     let mut sections = vec![(SECTION, manifest.as_bytes()), command_line];
     sections.extend([(".uname", parts.uname.as_bytes()), initramfs, kernel]);
     sections.extend(vouched.as_ref().map(|text| (".pcrsig", text.as_bytes())));
-    // Last: the boot manager passes by an image in which it cannot read this, and so one that is cut off.
+    // os-release goes last: the boot manager skips images where it is unreadable, and therefore skips truncated images.
     sections.push(os_release);
     let plain = pe::append(parts.stub, &sections)?;
     match parts.signer {

@@ -1,4 +1,4 @@
-//! How one image may differ from another of the same version.
+//! Image variants: build options that distinguish images of the same version.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +10,10 @@ use crate::lock::Role;
 use crate::secure_boot::Signer;
 use crate::uki::CMDLINE;
 
-/// What an image runs on.
+/// Target hardware of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Hardware {
-    /// Virtual machines: small.
+    /// A small image for virtual machines.
     #[default]
     Cloud,
     /// Servers and mini PCs, and virtual machines too.
@@ -28,7 +28,7 @@ impl Hardware {
         }
     }
 
-    /// The size of the EFI system partition: two images and a third while it is written, with room for firmware on metal.
+    /// Size of the EFI system partition: two images plus a third being written, allowing for device firmware on bare metal.
     pub fn esp_bytes(self) -> u64 {
         match self {
             Self::Cloud => 128 << 20,
@@ -40,17 +40,16 @@ impl Hardware {
 /// The default is the image that `make image` builds.
 #[derive(Clone, Debug, Default)]
 pub struct Variant {
-    /// What it runs on.
     pub hardware: Hardware,
-    /// A folder as `/lib/firmware`, with what the machines' cards ask for.
+    /// A directory laid out like `/lib/firmware`, with the firmware that the machines' devices need.
     pub firmware: Option<PathBuf>,
-    /// More modules of the kernel's package.
+    /// Additional modules from the kernel package.
     pub modules: Vec<String>,
-    /// Where a machine without a config fetches one.
+    /// URL from which an unconfigured machine fetches its config.
     pub config_url: Option<String>,
-    /// Who signs it for Secure Boot and for TPMs.
+    /// Key for the Secure Boot and TPM policy signatures.
     pub signer: Option<Signer>,
-    /// Whether the boot manager gives the signer's keys to firmware that has none, without being asked.
+    /// Whether the boot manager automatically enrolls the signer's keys in firmware that has none.
     pub enrols: bool,
 }
 
@@ -59,11 +58,11 @@ impl Variant {
         let Some(url) = &self.config_url else { return Ok(CMDLINE.to_owned()) };
         let is_url = url.starts_with("https://") || url.starts_with("http://");
         let is_word = url.chars().all(|c| c.is_ascii_graphic() && c != '"');
-        ensure!(is_url && is_word, "{url:?} is no URL for the kernel's command line");
+        ensure!(is_url && is_word, "{url:?} is not an HTTP(S) URL that can be put on the kernel command line");
         Ok(format!("{CMDLINE} {}={url}", podium_init::maintenance::CONFIG_URL))
     }
 
-    /// The files of [`Variant::firmware`], by their paths in it.
+    /// Reads the files in [`Variant::firmware`], keyed by relative path.
     pub(crate) fn firmware_files(&self) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
         let mut files = BTreeMap::new();
         self.firmware.iter().try_for_each(|folder| gather(folder, "", &mut files))?;
@@ -71,7 +70,7 @@ impl Variant {
     }
 }
 
-/// Links are followed: much firmware is known by several names.
+/// Reads a directory recursively. Follows symlinks, because many firmware files have several names.
 fn gather(folder: &Path, at: &str, files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let entry = entry?;

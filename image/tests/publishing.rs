@@ -1,6 +1,6 @@
-//! Releases and bundles, judged by the programs that their users have.
+//! Tests that validate releases and bundles with standard external tools.
 //!
-//! The image is a stand-in with a few bytes for a kernel: what is shown here does not depend on whether it boots.
+//! The image has a dummy kernel of a few bytes, since these tests never boot it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ fn built(folder: &Path, uname: &str) -> BuiltImage {
     built
 }
 
-/// What a line of the shell prints in a folder; `None` if it fails.
+/// Runs a shell command in a directory and returns its output, or `None` if it fails.
 fn shell(folder: &Path, line: &str) -> Option<String> {
     let output = Command::new("sh").args(["-ec", line]).current_dir(folder).output().expect("sh");
     eprintln!("{line}\n{}", String::from_utf8_lossy(&output.stderr));
@@ -55,7 +55,7 @@ fn json(folder: &Path, line: &str) -> Value {
     serde_json::from_str(&shell(folder, line).expect("it works")).expect("JSON")
 }
 
-/// With inputs in a folder of its own.
+/// Builds a release whose inputs are in their own directory.
 fn released(folder: &Path, key: &str) -> PathBuf {
     let programs = folder.join("programs");
     fs::create_dir_all(programs.join("bin")).expect("a folder");
@@ -78,7 +78,7 @@ fn released(folder: &Path, key: &str) -> PathBuf {
 }
 
 #[test]
-fn a_release_is_the_same_twice_and_others_tools_believe_it() {
+fn release_is_reproducible_and_verified_by_external_tools() {
     let (work, key) = (tempfile::tempdir().expect("a folder"), new_key().expect("a key"));
     let [out, again] = ["one", "two"].map(|name| released(&work.path().join(name), &key));
     let sums = |folder| shell(folder, "sha256sum --check --quiet SHA256SUMS; sha256sum *");
@@ -154,7 +154,7 @@ fn bills_have_what_is_linked(out: &Path) {
 }
 
 #[test]
-fn a_bundle_has_the_images_of_its_manifests_and_says_when_it_is_damaged() {
+fn bundle_contains_referenced_images_and_detects_corruption() {
     let work = tempfile::tempdir().expect("a folder");
     let (work, out) = (work.path(), work.path().join("bundle"));
     let prepare = "umoci init --layout source; umoci new --image source:it
@@ -177,5 +177,5 @@ fn a_bundle_has_the_images_of_its_manifests_and_says_when_it_is_damaged() {
     assert_eq!(bundle.containers, Some(out.join("containers")));
     fs::write(bundle.manifests.expect("manifests"), "other").expect("written");
     let refused = Bundle::open(&out).expect_err("damaged").to_string();
-    assert!(refused.contains("manifests.yaml is not what"), "{refused}");
+    assert!(refused.contains("manifests.yaml does not match its checksum"), "{refused}");
 }

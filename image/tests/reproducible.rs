@@ -1,7 +1,7 @@
-//! The whole build on the locked packages, twice, in two folders.
+//! Reproducibility test: runs the full image build twice, in different directories, with the locked packages.
 //!
-//! The programs are stand-ins (this test itself, which is as static as they are): what is shown here does not depend
-//! on what they do. Packages come from apt the first time and from the cache afterwards.
+//! The static test executable stands in for the real binaries, whose behaviour is irrelevant here. Packages come from apt on the first run
+//! and from the cache afterwards.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn programs(folder: &Path) -> PathBuf {
     let programs = folder.join("programs");
     std::fs::create_dir_all(&programs).expect("a folder");
     let this = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
-    // The test's own debug information would only be compressed at length.
+    // Truncate the binary to avoid spending time compressing its debug information.
     let small = this.get(..1 << 20).expect("a test is larger than that");
     for name in ["init", "node", "shim"] {
         std::fs::write(programs.join(name), [small, name.as_bytes()].concat()).expect("written");
@@ -36,14 +36,14 @@ fn build_in(folder: &Path) -> Artifacts {
         cache: cache(),
         out: folder.join("out"),
         version: "1.2.3".to_owned(),
-        // Other inputs than the lock's make another image, and two equal ones all the same.
+        // Newer packages change the image, but the two builds still match each other.
         allow_newer: true,
         variant: Variant::default(),
     })
     .unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// `mode path` of every entry, by way of zstd and cpio.
+/// Lists `mode path` for every initramfs entry, using zstd and cpio.
 fn listing(initramfs: &Path) -> Vec<(String, String)> {
     let zstd = Command::new("zstd")
         .args(["--decompress", "--stdout"])
@@ -65,7 +65,7 @@ fn listing(initramfs: &Path) -> Vec<(String, String)> {
 }
 
 #[test]
-fn two_builds_in_two_folders_are_equal_and_hold_three_executables() {
+fn build_is_reproducible_and_has_three_executables() {
     let (one, two) =
         (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let first = build_in(one.path());
@@ -92,7 +92,7 @@ fn two_builds_in_two_folders_are_equal_and_hold_three_executables() {
 }
 
 #[test]
-fn an_input_that_left_the_archive_is_an_error_that_says_so() {
+fn build_reports_package_missing_from_archive() {
     let folder = tempfile::tempdir().expect("a folder");
     let text = std::fs::read_to_string(lock()).expect("readable");
     let gone: String = text
@@ -115,5 +115,5 @@ fn an_input_that_left_the_archive_is_an_error_that_says_so() {
     };
     let error = build(&options).expect_err("the input is gone");
     let said = format!("{error:#}");
-    assert!(said.contains("has left the archive") && said.contains("podium image pin"), "{said}");
+    assert!(said.contains("is no longer in the Debian archive") && said.contains("podium image pin"), "{said}");
 }

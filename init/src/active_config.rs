@@ -1,13 +1,13 @@
-//! The machine config in force, and which one that is.
+//! Active machine config: source selection, persistence, and try mode with automatic rollback.
 //!
 //! ```text
-//!  offered from outside ([`sources`]) ── new since it was last seen ──┐
-//!                                                                      ├──► in force, and kept on STATE ([`persisted`])
-//!  applied by an administrator ── tried ── confirmed in time ─────────┘
+//!  external source ([`sources`]) ── changed since last seen ───────┐
+//!                                                                  ├──► active, saved on STATE ([`persisted`])
+//!  applied by an administrator ── try mode ── confirmed in time ───┘
 //! ```
 //!
-//! A config that is tried is on no disk, so whatever ends the boot ends it, too. On an encrypted STATE nothing from outside replaces the
-//! one that is kept: who has the machine in their hands would make themselves its administrator.
+//! A config in try mode is never written to disk, so any reboot reverts it. If STATE is encrypted, an external config never replaces the
+//! stored one; otherwise anyone with physical access could make themselves an administrator.
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ mod sources;
 
 use persisted::PersistedConfig;
 
-/// Between the word that a config will be tried and its coming into force: the word has to leave by the network as it was.
+/// Delay between accepting a config for try mode and activating it, so that the response can be sent over the old network configuration.
 const NOTICE: Duration = Duration::from_secs(1);
 
-/// A config, and the text that it was read from.
+/// A machine config and its source text.
 #[derive(Clone)]
 pub(crate) struct ParsedConfig {
     pub(crate) config: MachineConfig,
@@ -38,7 +38,7 @@ impl ParsedConfig {
         Ok(Self { config: config::decode(&text)?, text })
     }
 
-    /// What it is called.
+    /// Short digest that identifies the config.
     pub(crate) fn digest(&self) -> String {
         let [a, b, c, d, e, f, ..] = sealing::sha256(&[self.text.as_bytes()]);
         os_image::hex(&[a, b, c, d, e, f])
@@ -46,24 +46,24 @@ impl ParsedConfig {
 }
 
 impl std::fmt::Debug for ParsedConfig {
-    /// Without the text, which has secrets.
+    /// Omits the source text, which contains secrets.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.config.fmt(out)
     }
 }
 
-/// A config that is tried.
+/// State of a config in try mode, which is rolled back unless confirmed.
 #[derive(Debug)]
 enum TryState {
     Announced { new: ParsedConfig, begins: Duration, limit: Duration },
     InForce { old: ParsedConfig, ends: Duration, limit: Duration },
 }
 
-/// The config in force, if there is one.
+/// The active machine config, if any.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveConfig {
     written: Option<ParsedConfig>,
-    /// An offered config that only an earlier release would accept. STATE shows whether one did.
+    /// An external config that only an earlier release would accept. STATE records whether one did.
     refused: Option<ParsedConfig>,
     status: ConfigStatus,
     attempt: Option<TryState>,
@@ -71,7 +71,7 @@ pub(crate) struct ActiveConfig {
 }
 
 impl ActiveConfig {
-    /// Takes what is offered from outside, unless there is a config already.
+    /// Loads a config from an external source, unless one is already active.
     pub(crate) fn look_outside(&mut self, modules: &mut ModuleLoader) {
         if self.written.is_some() {
             return;
@@ -100,34 +100,33 @@ impl ActiveConfig {
         self.written.as_ref().or(self.refused.as_ref())?.config.machine.state_disk.as_deref()
     }
 
-    /// Takes a first config. Whether it stays is seen when there is STATE.
+    /// Activates an initial config. The stored config may override it once STATE is mounted.
     pub(crate) fn take(&mut self, written: ParsedConfig, source: ConfigSource) {
         self.status.source = Some(source);
         self.status.problems.clear();
         self.put(written);
     }
 
-    /// The config.
     pub(crate) fn get(&self) -> Option<&MachineConfig> {
         self.written.as_ref().map(|written| &written.config)
     }
 
-    /// The same, as it was written.
+    /// Source text of the active config.
     pub(crate) fn text(&self) -> Option<&str> {
         self.written.as_ref().map(|written| written.text.as_str())
     }
 
-    /// Where it came from, and what is wrong with a newer one.
+    /// The active config's source, and any validation errors in a newer config.
     pub(crate) fn status(&self) -> &ConfigStatus {
         &self.status
     }
 
-    /// Whether there is none at all, not even a wrong one.
+    /// Returns true if no config was found, not even an invalid one.
     pub(crate) fn is_missing(&self) -> bool {
         self.written.is_none() && self.status.problems.is_empty()
     }
 
-    /// With STATE mounted: what was offered is kept there, or gives way to what is.
+    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one.
     pub(crate) fn settle(&mut self, encrypted: bool) {
         use ConfigSource::{Esp, FwCfg, NoCloud};
         let may_replace = !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
@@ -139,7 +138,7 @@ impl ActiveConfig {
             && (kept.is_none() || (may_replace && !self.kept.was_offered(&offered.text)))
         {
             if let Err(error) = self.kept.keep_offered(&offered.text) {
-                warn(&format!("the config could not be kept on STATE: {error}"));
+                warn(&format!("cannot save the machine config on STATE: {error}"));
             }
         } else if let Some(kept) = kept.filter(|kept| self.text() != Some(kept)) {
             self.restore(kept, may_replace);
@@ -161,7 +160,7 @@ impl ActiveConfig {
                 self.status.source = Some(ConfigSource::LastGood);
                 self.put(ParsedConfig { config, text: kept });
             }
-            // A newer version has taken it.
+            // The stored config was accepted by a newer version.
             Err(error) => {
                 warn(&format!("on STATE, {error}"));
                 self.status.problems.extend(error.problems);
@@ -170,15 +169,15 @@ impl ActiveConfig {
         }
     }
 
-    /// Another config will be in force soon, and for so long.
+    /// Schedules a new config to become active shortly, in try mode, for at most `limit`.
     pub(crate) fn announce(&mut self, now: Duration, new: ParsedConfig, limit: Duration) {
-        // Only for the next boot to say what became of it.
+        // Recorded only so that the next boot can report the outcome.
         let _ = self.kept.note_attempt(&new.digest());
         self.attempt = Some(TryState::Announced { new, begins: now.saturating_add(NOTICE), limit });
         (self.status.on_trial, self.status.undone) = (true, None);
     }
 
-    /// When to come back with [`ActiveConfig::tick`].
+    /// Time of the next required call to [`ActiveConfig::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self.attempt.as_ref()? {
             TryState::Announced { begins: at, .. } | TryState::InForce { ends: at, .. } => {
@@ -187,7 +186,7 @@ impl ActiveConfig {
         }
     }
 
-    /// True if another config is in force from now on.
+    /// Advances the try mode timers. Returns true if the active config changed.
     pub(crate) fn tick(&mut self, now: Duration) -> bool {
         if self.next_wake().is_none_or(|at| now < at) {
             return false;
@@ -206,7 +205,7 @@ impl ActiveConfig {
         true
     }
 
-    /// Goes back from the config that is tried; false if none is.
+    /// Rolls back the config in try mode. Returns false if there is none.
     pub(crate) fn undo(&mut self, why: &str) -> bool {
         let tried = self.attempt.take_if(|it| matches!(it, TryState::InForce { .. }));
         let Some(TryState::InForce { old, .. }) = tried else { return false };
@@ -217,7 +216,7 @@ impl ActiveConfig {
         true
     }
 
-    /// The config of this name stays, if it is in force. Saying so twice does no harm.
+    /// Confirms and persists the config with this digest, if it is active. Idempotent.
     pub(crate) fn keep(&mut self, digest: &str) -> Result<(), String> {
         let Some(written) = self.written.as_ref().filter(|_| self.status.digest == digest) else {
             let undone = self.status.undone.clone();
@@ -225,7 +224,7 @@ impl ActiveConfig {
         };
         if matches!(self.attempt, Some(TryState::InForce { .. })) {
             let kept = self.kept.keep(&written.text);
-            kept.map_err(|error| format!("it cannot be kept on STATE: {error}"))?;
+            kept.map_err(|error| format!("cannot save the machine config on STATE: {error}"))?;
             self.kept.take_attempt();
             self.attempt = None;
             (self.status.on_trial, self.status.source) = (false, Some(ConfigSource::LastGood));
@@ -233,7 +232,7 @@ impl ActiveConfig {
         Ok(())
     }
 
-    /// That one was undone is no news any more.
+    /// Clears the last rollback from the status.
     pub(crate) fn forget_undone(&mut self) {
         self.status.undone = None;
     }
@@ -244,7 +243,7 @@ impl ActiveConfig {
         self.status.undone = Some(undone);
     }
 
-    /// Gives the one before.
+    /// Replaces the active config and returns the previous one.
     fn put(&mut self, written: ParsedConfig) -> Option<ParsedConfig> {
         self.status.digest = written.digest();
         self.written.replace(written)

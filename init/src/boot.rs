@@ -1,7 +1,7 @@
-//! The boot as data: a list of phases, each timed, reported and passed by if it fails.
+//! Boot sequence: a table of phases, each of which is timed and reported. The boot continues if a phase fails.
 //!
-//! The order carries the meaning, and each entry says why it stands where it stands. Nothing waits for the network or
-//! for the right time: the node copes with both coming later. What each phase does is in [`phases`].
+//! Order matters, and each entry documents its constraint. No phase waits for the network or for time synchronization, because the node
+//! tolerates both arriving later. The phases are implemented in [`phases`].
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ mod phases;
 /// One step of the boot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Phase {
-    /// A short word, for the console and the boot trace.
+    /// Short name for the console and the boot trace.
     name: &'static str,
-    /// The work: what it did in a few words, or what is missing because of it.
+    /// Runs the phase. Returns a short summary, or a description of the failure.
     run: fn(&mut Init) -> Result<String, String>,
-    /// For work that another process does: hands it over, and is true if there is such a process. The phase then runs when
-    /// that has finished, and PID 1 serves events meanwhile.
+    /// Delegates the work to a helper process and returns true if there is one. PID 1 then handles events until the helper finishes, and
+    /// runs the phase afterwards.
     hand_over: Option<fn(&mut Init) -> bool>,
 }
 
@@ -33,45 +33,45 @@ impl Phase {
 
 const CONFIG: Phase = Phase::new("config", phases::find_config);
 const STATE: Phase = Phase::new("state", phases::mount_state);
-// As soon as there is STATE, and before the slots, which ask why a version does not run.
+// Right after STATE, and before the slots phase, which needs the records to explain a failed version.
 const RECORDER: Phase = Phase::new("recorder", recorder_supervisor::start);
-// Which of several partitions it is depends on where STATE is, and how patient it is on the config.
+// The choice of ESP depends on where STATE is, and the timeouts depend on the config.
 const SLOTS: Phase = Phase::new("slots", phases::settle_slots);
 // After STATE, which may hold the only usable config.
 const HOSTNAME: Phase = Phase::new("hostname", phases::set_hostname);
-// After the modules, whose parameters it may set.
+// After the modules, because tuning may set their parameters.
 const TUNING: Phase = Phase::new("tuning", phases::tune);
 const NODE: Phase = Phase::new("node", phases::start_node);
 
-/// The whole boot, in order.
+/// The full boot sequence, in order.
 pub(crate) const PHASES: &[Phase] = &[
     // Before anything is mounted, because mounts would stay behind on the old root.
     Phase::new("root", phases::make_root_pivotable),
     Phase::new("mounts", phases::mount_kernel_file_systems),
     // Parameters that later phases rely on: no modprobe, forwarding.
     Phase::new("kernel", phases::set_kernel_parameters),
-    // Before files are made and certificates judged.
+    // Before any file is created or certificate is validated.
     Phase::new("clock", phases::set_clock),
-    // Before drivers are loaded that may hang. Up to here the alarm guards the boot.
+    // Before loading drivers, which may hang. Until this point the boot timeout alarm detects hangs.
     Phase::new("watchdog", phases::arm_watchdog),
-    // What pods and their network need is loaded beside everything up to `modules`, on another processor if there is one.
+    // Modules for pods and pod networking load in parallel with the phases up to `modules`, on another CPU if available.
     Phase::new("loader", phases::start_module_child),
-    // Disks, links and the hypervisor's config appear here.
+    // Disks, network interfaces and the hypervisor's config appear here.
     Phase::new("devices", phases::find_devices),
     CONFIG,
-    // As early as the config allows: a server answers while the disk is made ready.
+    // As early as the config allows, so that DHCP overlaps with disk setup.
     Phase::new("network", phases::start_network),
     STATE,
     RECORDER,
     SLOTS,
     HOSTNAME,
-    // The node programs the data path first of all.
+    // The node programs the data path as soon as it starts.
     Phase::new("modules", phases::finish_data_modules),
     TUNING,
-    // Before the node, which asks it first.
+    // Before the node, which connects to the socket at startup.
     Phase::new("socket", phases::open_control_socket),
     NODE,
-    // What only a second machine makes necessary; the node does not wait for it.
+    // Modules that only multi-machine clusters need. The node does not wait for them.
     Phase {
         name: "late",
         run: phases::finish_late_modules,
@@ -81,7 +81,7 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("seal", phases::seal_root),
 ];
 
-/// The boot of a [native](podium_init::native) machine, which has no hardware and finds its file systems mounted.
+/// Boot sequence of a [native](podium_init::native) machine, which has no hardware and whose file systems are already mounted.
 pub(crate) const NATIVE_PHASES: &[Phase] = &[
     Phase::new("log", phases::start_log_server),
     Phase::new("kernel", phases::set_kernel_parameters),
@@ -96,28 +96,27 @@ pub(crate) const NATIVE_PHASES: &[Phase] = &[
     NODE,
 ];
 
-/// What becomes possible by a drive that came late, a first config, or the key of STATE.
+/// Phases to rerun when a disk, an initial config or the STATE key becomes available after boot.
 pub(crate) const LATE_PHASES: &[Phase] = &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, TUNING, NODE];
 
-/// What is left to do on a disk that was just installed to.
+/// Phases to run after installing to a disk.
 pub(crate) const INSTALLED_PHASES: &[Phase] = &[STATE, RECORDER];
 
-/// A boot under way.
+/// A boot sequence in progress.
 #[derive(Debug)]
 pub(crate) struct Boot {
-    /// What is still to be done.
+    /// The remaining phases.
     phases: &'static [Phase],
-    /// When the first of them was handed over to another process, if it was.
+    /// Time at which the next phase was delegated to a helper process, if it was.
     handed_over: Option<Duration>,
 }
 
 impl Boot {
-    /// A boot that consists of these phases.
     pub(crate) fn new(phases: &'static [Phase]) -> Self {
         Self { phases, handed_over: None }
     }
 
-    /// Runs one phase after the other, up to one that is handed over. To be called again when its work is finished.
+    /// Runs phases in order until one is delegated. Call again when the delegated work has finished.
     pub(crate) fn advance(&mut self, init: &mut Init) {
         while let Some((phase, rest)) = self.phases.split_first() {
             let began = match self.handed_over.take() {
@@ -138,7 +137,7 @@ impl Boot {
     }
 }
 
-/// Runs a phase, and puts it into the boot trace.
+/// Runs a phase and records it in the boot trace.
 fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let (outcome, detail) = match (phase.run)(init) {
         Ok(detail) => (PhaseOutcome::Done, detail),
@@ -147,7 +146,7 @@ fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let took = uptime().saturating_sub(began);
     let mark = if outcome == PhaseOutcome::Failed { "!! " } else { "" };
     say(&format!("{:<9}{:>5} ms  {mark}{detail}", phase.name, took.as_millis()));
-    // Of a phase that is run once more, the last outcome is the true one.
+    // If a phase is rerun, keep only its latest outcome.
     init.boot_trace.retain(|report| report.name != phase.name);
     init.boot_trace.push(PhaseReport { name: phase.name.to_owned(), began, took, outcome, detail });
 }
@@ -156,7 +155,7 @@ fn run(phase: &Phase, began: Duration, init: &mut Init) {
 mod tests {
     use super::*;
 
-    /// Work that another process would take 20 ms for.
+    /// Simulated duration of delegated work.
     const WORK: Duration = Duration::from_millis(20);
 
     const TWO_OF_THREE_WORK: &[Phase] = &[
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_phase_that_fails_is_passed_by_and_one_that_is_handed_over_is_waited_for() {
+    fn boot_continues_after_failure_and_waits_for_delegated_phase() {
         let mut init = Init::new();
         let mut boot = Boot::new(TWO_OF_THREE_WORK);
         boot.advance(&mut init);
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_phase_counts_from_its_handing_over() {
+    fn phase_duration_includes_delegated_work() {
         let mut init = Init::new();
         let mut boot = Boot::new(TWO_OF_THREE_WORK);
         boot.advance(&mut init);

@@ -1,67 +1,68 @@
-//! Whether a version stays: a pure state machine that hears how the node is.
+//! Boot assessment (compare systemd's automatic boot assessment): a pure state machine that uses the node's health reports to decide
+//! whether to keep a new OS version.
 //!
 //! ```text
-//!  lacking ◄──────────► serving ── for STEADY ──► Bless
+//!  unhealthy ◄────────► serving ── for STEADY ──► Bless
 //!     │  ▲
-//!     │  └── leaderless: LIMIT stands still
-//!     └── LIMIT gone, and there is a version to fall back to ──► GiveUp: the machine reboots, which costs a try
+//!     │  └── no cluster leader: the LIMIT timer pauses
+//!     └── LIMIT expired and a fallback version exists ──► GiveUp: reboot, using up one boot attempt
 //! ```
 
 use std::time::Duration;
 
 use podium_init::protocol::Health;
 
-/// So long a node has to serve without a break. Not longer on a slow machine: that has to do as much in it.
+/// Time for which the node must be continuously healthy. Not scaled for slow machines, which have to do the same work in that time.
 const STEADY: Duration = Duration::from_secs(30);
-/// So long after the kernel's start it may take to begin with that. Ten times what a good version takes.
+/// Deadline, from kernel start, for the node to become healthy. Ten times what a working version needs.
 const LIMIT: Duration = Duration::from_secs(120);
-/// A node reports every ten seconds. One that has missed three reports hangs.
+/// Health report timeout. The node reports every ten seconds and is considered hung after three missed reports.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
 
 const ENDED: &str = "the node has ended";
 
-/// What happened.
+/// Input to the boot assessment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The node said how it is.
+    /// The node reported its health.
     Heard(Health),
-    /// The node ended.
+    /// The node process exited.
     NodeGone,
-    /// Time went by.
+    /// A timer fired.
     Tick,
 }
 
-/// What becomes of the version.
+/// Result of the boot assessment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It stays.
+    /// Mark the version as good.
     Bless,
-    /// Another try, or the version before it.
+    /// Reboot, into either another attempt or the previous version.
     GiveUp {
-        /// What is missing.
+        /// The reason the node is unhealthy.
         why: String,
     },
 }
 
-/// A version on trial.
+/// Assessment state of a version that is not yet marked good.
 #[derive(Clone, Debug)]
 pub(crate) struct BootAssessment {
-    /// How much slower than usual the machine is.
+    /// Timeout multiplier for slow machines.
     factor: u32,
     fallback: bool,
-    /// What is missing; nothing while the node serves.
+    /// The reason the node is unhealthy, or `None` while it is serving.
     lacking: Option<String>,
     serving_since: Duration,
-    /// Whether it is not the version that fails.
+    /// True if the cluster has no leader, which is not held against this version.
     leaderless: bool,
-    /// When it was last looked at, and how much of [`LIMIT`] was gone then.
+    /// Time of the last step, and the part of [`LIMIT`] used by then.
     seen: Duration,
     spent: Duration,
     heard: Duration,
 }
 
 impl BootAssessment {
-    /// Without `fallback` it never gives up: a reboot would bring back the same.
+    /// Without `fallback` the assessment never gives up, because a reboot would start the same version.
     pub(crate) fn new(factor: u32, fallback: bool) -> Self {
         Self {
             factor,
@@ -75,7 +76,7 @@ impl BootAssessment {
         }
     }
 
-    /// Takes one event. `now` counts from the kernel's start.
+    /// Handles one event. `now` is the uptime.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
         if !self.leaderless {
             self.spent = self.spent.saturating_add(now.saturating_sub(self.seen));
@@ -87,7 +88,7 @@ impl BootAssessment {
                 self.take(now, health);
             }
             Event::NodeGone => self.lack(ENDED),
-            // That it has ended says more than that it is silent since.
+            // The node's exit is a more useful reason than the missed reports that follow it.
             Event::Tick if self.lacking.as_deref() == Some(ENDED) => {}
             Event::Tick if now >= self.silent_at() => self.lack("the node is silent"),
             Event::Tick => {}
@@ -120,7 +121,7 @@ impl BootAssessment {
         self.lacking = Some(what.to_owned());
     }
 
-    /// When to come back with [`Event::Tick`], if nothing happens until then.
+    /// Time of the next [`Event::Tick`], unless another event arrives first.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         let steady = self.lacking.is_none().then_some(self.serving_since.saturating_add(STEADY));
         let counts = self.fallback && self.lacking.is_some() && !self.leaderless;
@@ -130,8 +131,8 @@ impl BootAssessment {
         [steady, limit, silence].into_iter().flatten().min()
     }
 
-    /// Whether the watchdog may be kept from resetting the machine. A node that hangs for as long as this has taken PID 1's own
-    /// measures with it, which leave a reason behind and so come first.
+    /// Returns true while the watchdog should still be fed. This deadline is later than PID 1's own recovery actions, which record a reason
+    /// and so should act first.
     pub(crate) fn may_go_on(&self, now: Duration) -> bool {
         let last_measure =
             self.heard.saturating_add(SILENCE.saturating_mul(self.factor)).max(self.limit());
@@ -165,7 +166,7 @@ mod tests {
         Some(Verdict::GiveUp { why: why.to_owned() })
     }
 
-    /// Tells a story of seconds and events, with the ticks that were asked for in between, and gives the verdict and its second.
+    /// Replays timestamped events with the requested ticks in between. Returns the verdict and its time in seconds.
     fn verdict(
         mut trial: BootAssessment,
         story: &[(u64, Event)],
@@ -194,19 +195,19 @@ mod tests {
         }
     }
 
-    /// A node that reports this every ten seconds, from one time to another.
+    /// Repeats an event every ten seconds over a time range.
     fn every_ten(event: &Event, from: u64, to: u64) -> Vec<(u64, Event)> {
         (from..to).step_by(10).map(|at| (at, event.clone())).collect()
     }
 
     #[test]
-    fn a_version_that_serves_for_thirty_seconds_is_blessed() {
+    fn version_is_marked_good_after_30_healthy_seconds() {
         let story = every_ten(&SERVING, 15, 100);
         assert_eq!(verdict(BootAssessment::new(1, true), &story, 200), Some((45, Verdict::Bless)));
     }
 
     #[test]
-    fn a_break_begins_it_anew() {
+    fn unhealthy_report_restarts_healthy_period() {
         let story = [
             every_ten(&SERVING, 10, 30),
             every_ten(&lacking("the API is silent"), 30, 40),
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_after_two_minutes_is_why_it_is_given_up() {
+    fn assessment_fails_after_two_minutes_with_last_reason() {
         let story = every_ten(&lacking("the API is silent"), 10, 300);
         let (at, found) = verdict(BootAssessment::new(1, true), &story, 300).expect("a verdict");
         assert_eq!((at, Some(found)), (120, gives_up("the API is silent")));
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn who_serves_at_the_end_of_the_time_may_go_on_with_it() {
+    fn node_healthy_at_deadline_may_finish_healthy_period() {
         let mut story = every_ten(&lacking("it has not caught up"), 10, 110);
         story.extend(every_ten(&SERVING, 110, 200));
         assert_eq!(verdict(BootAssessment::new(1, true), &story, 200), Some((140, Verdict::Bless)));
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn time_stands_still_while_nobody_leads_anybody() {
+    fn deadline_pauses_while_cluster_has_no_leader() {
         let mut story = every_ten(&leaderless(), 20, 1000);
         assert_eq!(verdict(BootAssessment::new(1, true), &story, 999), None);
         story.extend(every_ten(&lacking("the API is silent"), 1000, 1200));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_version_to_fall_back_to_it_is_never_given_up() {
+    fn assessment_never_fails_without_fallback() {
         let story = every_ten(&lacking("the API is silent"), 10, 5000);
         assert_eq!(verdict(BootAssessment::new(1, false), &story, 10_000), None);
         let trial = BootAssessment::new(1, false);
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watchdog_ends_what_nothing_else_has_ended() {
+    fn watchdog_expires_as_last_resort() {
         let mut trial = BootAssessment::new(1, true);
         let ends = |trial: &BootAssessment| {
             let mut seconds = (0..1000).map(Duration::from_secs);
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_ends_before_its_first_word_is_not_called_silent() {
+    fn exit_before_first_report_is_not_reported_as_timeout() {
         let mut trial = BootAssessment::new(1, true);
         assert_eq!(trial.step(Duration::from_secs(105), Event::NodeGone), None);
         let verdict = trial.step(Duration::from_secs(120), Event::Tick);

@@ -1,5 +1,5 @@
-//! PID 1's part in upgrades: finds the partition with the version that runs, settles what other boots have left, lets the node prove that
-//! the version serves, and has another one booted.
+//! A/B boot slot management, PID 1's part of an OS upgrade. Finds the partition of the running version, cleans up after earlier boots, runs
+//! the boot assessment, and selects the version to boot next.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,25 +19,25 @@ use crate::modules::ModuleLoader;
 const NO_UEFI: &str = "the machine was not started by UEFI, so it has no slots: install the disk image, and start it by UEFI";
 const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
 
-/// The slots, and what is to become of the version that runs.
+/// State of the boot slots and of the running version's assessment.
 #[derive(Debug, Default)]
 pub(crate) struct BootSlots {
     running: OsImageId,
     status: SlotsStatus,
-    /// While it is not decided whether the version stays.
+    /// Present while the boot assessment is in progress.
     trial: Option<BootAssessment>,
-    /// Why it cannot stay, whatever the node says.
+    /// A reason to fail the assessment regardless of the node's health.
     hopeless: Option<String>,
 }
 
-/// The clock of a trial. Slow hardware is not the new version's fault, and would otherwise fail every upgrade.
+/// Uptime minus hardware waits, the clock for boot assessment. Slow hardware would otherwise fail every upgrade.
 fn trial_time(uptime: Duration) -> Duration {
     uptime.saturating_sub(hardware_wait::total())
 }
 
 impl BootSlots {
-    /// Looks for the version that runs and puts others to rest that were to run; what it found in a few words. `factor`: how much slower
-    /// than usual the machine is.
+    /// Finds the running version's slot, deactivates other slots that were due to boot, and returns a summary. `factor` is the timeout
+    /// multiplier for slow machines.
     pub(crate) fn settle(
         &mut self,
         version: &str,
@@ -46,7 +46,7 @@ impl BootSlots {
         modules: &mut ModuleLoader,
     ) -> Result<String, String> {
         self.running = OsImageId::running(version.parse().unwrap_or_default());
-        // Where there are no slots, nothing is on trial.
+        // Without slots there is no boot assessment.
         self.status = SlotsStatus { blessed: true, ..SlotsStatus::default() };
         if !firmware::is_uefi() {
             self.status.trouble = Some(NO_UEFI.to_owned());
@@ -75,7 +75,7 @@ impl BootSlots {
                 let from = firmware::loader_partition(modules);
                 if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
                     self.status.blessed = false;
-                    let why = format!("a power cut has taken the name of {version}");
+                    let why = format!("the boot entry of {version} was lost in a power failure");
                     self.hopeless = Some(why.clone());
                     return Err(why);
                 }
@@ -92,7 +92,7 @@ impl BootSlots {
         }
     }
 
-    /// Whether the version that runs is blessed, can be, or never will.
+    /// Determines whether the running version is marked good, needs assessment, or can never be marked good.
     fn judge(&mut self, slots: &[Slot], factor: u32) {
         let own = slots.iter().find(|slot| slot.image == self.running);
         self.status.blessed = own.is_some_and(|slot| slot.tries.is_none());
@@ -128,12 +128,12 @@ impl BootSlots {
         &self.status
     }
 
-    /// Whether it is not decided yet if the version stays.
+    /// Returns true while the boot assessment is in progress.
     pub(crate) fn is_on_trial(&self) -> bool {
         self.trial.is_some()
     }
 
-    /// Tells the trial what happened, if there is one.
+    /// Passes an event to the boot assessment, if one is in progress.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
         if let Some(why) = self.hopeless.take() {
             return Some(Verdict::GiveUp { why });
@@ -143,7 +143,7 @@ impl BootSlots {
         Some(verdict)
     }
 
-    /// When to come back with [`Event::Tick`].
+    /// Time of the next [`Event::Tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         self.trial.as_ref()?.next_wake().map(|at| at.saturating_add(hardware_wait::total()))
     }
@@ -153,7 +153,7 @@ impl BootSlots {
         self.trial.as_ref().is_none_or(|trial| trial.may_go_on(trial_time(now)))
     }
 
-    /// The version that runs stays.
+    /// Marks the running version as good.
     pub(crate) fn bless(&mut self) -> Result<(), String> {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let blessed = self.open().and_then(|mut partition| {
@@ -165,7 +165,7 @@ impl BootSlots {
         blessed
     }
 
-    /// Has another version booted next.
+    /// Selects another version for the next boot.
     pub(crate) fn prefer(
         &mut self,
         wanted: OsVersion,
@@ -177,10 +177,10 @@ impl BootSlots {
         let mut partition = self.open()?;
         let wish = slots::prefer(partition.slots(), self.running, wanted)
             .map_err(|error| error.to_string())?;
-        // First the variable: without the name that it gives, it means nothing.
+        // Set the EFI variable first: it has no effect until the file it names exists.
         if let Some(image) = &wish.once {
             firmware::boot_once(modules, image)
-                .map_err(|error| format!("the firmware does not keep a variable: {error}"))?;
+                .map_err(|error| format!("cannot set the EFI variable that selects the next boot: {error}"))?;
         }
         partition.rename(&wish.renames).map_err(|error| chain(&error))
     }
@@ -192,7 +192,7 @@ impl BootSlots {
     }
 }
 
-/// All EFI system partitions, that of STATE's disk first.
+/// Returns all EFI system partitions, starting with the one on the STATE disk.
 fn partitions(state: &StateStatus) -> Vec<PathBuf> {
     let mut disks = scan::disks();
     if let StateStatus::Mounted { device, .. } = state {
@@ -201,7 +201,7 @@ fn partitions(state: &StateStatus) -> Vec<PathBuf> {
     scan::efi_partitions(&disks)
 }
 
-/// The partition that has this version. If none has, the first one that cannot be read is why.
+/// Finds the partition that holds this version. If none does, returns the first read error, if any.
 fn find(
     partitions: &[PathBuf],
     running: OsImageId,
@@ -222,7 +222,7 @@ fn find(
     trouble.map_or(Ok(None), Err)
 }
 
-/// The newest slot but the one that runs.
+/// Returns the newest slot other than the running one.
 fn other(
     slots: &[Slot],
     running: OsImageId,
@@ -252,7 +252,7 @@ mod tests {
         versions.into_iter().zip(tries).map(slot).collect()
     }
 
-    /// What is said of a machine that runs the newer of two versions.
+    /// Returns the slot state of a machine that runs the newer of two versions.
     fn judged(tries: [Option<BootCounter>; 2]) -> BootSlots {
         let slots = slots(tries);
         let running = slots.last().expect("two slots").image;
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_with_a_counter_is_on_trial_if_the_firmware_counts() {
+    fn assessment_starts_only_if_firmware_counts_boots() {
         let tried = Some(BootCounter { left: 2, done: 1 });
         let boots = judged([None, tried]);
         assert_eq!(boots.summary(), "0.2.0 is on trial; 0.1.0 rests");
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_failed_is_told_with_its_tries() {
+    fn summary_reports_attempts_of_failed_version() {
         let failed = |tries| judged([Some(tries), None]).summary();
         let after = |words| format!("0.2.0 is blessed; 0.1.0 does not run: {words}");
         assert_eq!(failed(BootCounter { left: 0, done: 3 }), after("tried 3 times"));

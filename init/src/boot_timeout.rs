@@ -1,9 +1,10 @@
-//! What ends a boot that hangs before there is a watchdog: the first phases make what it takes to arm one.
+//! Early boot timeout: recovers from a hang in the phases that run before the watchdog can be armed.
 //!
-//! PID 1 ends when the alarm rings. That is a panic of the kernel, which keeps its log and starts the machine again. A signal does not
-//! reach who is stuck inside the kernel; from that only a watchdog saves.
+//! PID 1 exits on SIGALRM, so the kernel panics, saves its log and reboots. A signal cannot interrupt a process that is stuck in the
+//! kernel; only a watchdog covers that case.
 //!
-//! Why unsafe: the kernel gives PID 1 no signal for which it has no handler, and one that hangs reads no descriptor.
+//! Unsafe code installs the handler: the kernel delivers no signal to PID 1 without one, and a hung process cannot read a signal
+//! descriptor.
 #![allow(unsafe_code)]
 
 use nix::libc::{self, c_int};
@@ -13,24 +14,24 @@ use podium_init::flight_recorder::HUNG;
 
 use crate::console::warn;
 
-/// As long as watchdogs wait. What is done until then takes milliseconds, and a second on an emulated machine.
+/// Same as the watchdog timeout. The guarded phases take milliseconds, or a second under emulation.
 const SECONDS: u32 = 30;
 
-/// From now on PID 1 has [`SECONDS`] to come to [`cancel`].
+/// Starts the timer. PID 1 must call [`cancel`] within [`SECONDS`].
 pub(crate) fn set() {
     // SAFETY: the handler calls `_exit` alone, which is async-signal-safe, and nothing else in this program uses this signal.
     match unsafe { signal(Signal::SIGALRM, SigHandler::Handler(ring)) } {
         Ok(_) => _ = alarm::set(SECONDS),
-        Err(error) => warn(&format!("a boot that hangs at its beginning stays so: {error}")),
+        Err(error) => warn(&format!("cannot set the early boot timeout, so an early hang will not reboot the machine: {error}")),
     }
 }
 
-/// The boot has come as far as the watchdog.
+/// Cancels the timer once the boot reaches the watchdog phase.
 pub(crate) fn cancel() {
     alarm::cancel();
 }
 
 extern "C" fn ring(_: c_int) {
-    // SAFETY: it does not return, and touches nothing of the process.
+    // SAFETY: `_exit` does not return and touches no process state.
     unsafe { libc::_exit(HUNG.into()) }
 }

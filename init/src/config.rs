@@ -1,12 +1,11 @@
-//! The machine config: one YAML document (`kind: MachineConfig`) that every machine of a cluster may share.
+//! Machine config: a single YAML document (`kind: MachineConfig`) that all machines of a cluster may share.
 //!
-//! [`decode`] is strict: an unknown key, a missing key or a value that cannot be meant is a [`Problem`] that names the
-//! field, the line and the reason, and all problems of a document are reported at once as far as it can be read.
-//! The shape of the YAML is in [`document`]; this module holds the checked values that programs use. Where a config
-//! comes from (fw_cfg, the ESP, the last good copy) is the binary's business.
+//! [`decode`] is strict. Each unknown key, missing key or invalid value is a [`Problem`] with field, line and reason, and as many problems
+//! as possible are reported together. [`document`] defines the YAML schema; this module defines the validated values. The init binary
+//! chooses the source (fw_cfg, the ESP or the last good copy).
 //!
-//! Invariant: a [`MachineConfig`] can only be made by [`decode`] or [`decode_stored`] (or by postcard, from a program that decoded it), so
-//! whoever holds one need not check it again.
+//! Invariant: a [`MachineConfig`] comes only from [`decode`] or [`decode_stored`] (or by postcard from a process that decoded it), so it
+//! needs no further validation.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -36,33 +35,31 @@ mod tests;
 pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
-/// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
+/// Config schema level that this build supports. Increment it for any addition that older releases reject.
 pub const LEVEL: u32 = 6;
-/// The largest config file: a few pages, and the cluster's initial manifests.
+/// Maximum config file size: a few pages of settings plus the cluster's initial manifests.
 pub const BYTES_MAX: usize = 1 << 20;
-/// An Ed25519 public key.
+/// Length of an Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
-/// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
+/// Minimum token length. Tokens prove cluster membership over an untrusted network, so they need 128 bits to resist guessing.
 pub const TOKEN_MIN_BYTES: usize = 16;
-/// Where machines of a cluster speak to each other: TCP, and UDP for announcements.
+/// Port for traffic between machines: TCP, plus UDP for discovery announcements.
 pub const PEER_PORT: u16 = 6444;
 
-/// Everything that a machine is told before it can talk to its cluster.
+/// Validated machine config: the settings that a machine needs before it can contact its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineConfig {
-    /// Which cluster the machine belongs to.
     pub cluster: Cluster,
-    /// What is special about this machine.
     pub machine: Machine,
-    /// Where container images come from; registries that are not listed are asked directly.
+    /// Container registry settings. Unlisted registries are contacted directly.
     pub registries: Vec<Registry>,
-    /// Who has to have signed which images; others need no signature.
+    /// Container image signature rules. Images that match no rule need no signature.
     pub image_signatures: Vec<ImageSignatures>,
-    /// How patient the machine is.
+    /// Timeout scaling.
     pub timings: Timings,
-    /// If it boots blank machines on its network: what is special about them. [`document::for_newcomer`] makes their config.
+    /// Settings for machines that this one boots over the network, if enabled. [`document::for_newcomer`] generates their config.
     pub netboot: Option<Machine>,
-    /// The lowest [`LEVEL`] whose programs read it.
+    /// The lowest [`LEVEL`] that can read this config.
     pub level: u32,
 }
 
@@ -71,39 +68,39 @@ pub struct MachineConfig {
 pub struct Cluster {
     /// A DNS label.
     pub name: String,
-    /// The shared secret by which machines recognise each other.
+    /// Shared secret with which machines authenticate each other.
     pub token: Token,
-    /// The secret of the machines that may vote. Where the voters have none, all machines may.
+    /// Secret that makes a machine eligible to be a voter. If the voters have none, every machine is eligible.
     pub voter_token: Option<Token>,
-    /// What lets it in, instead of these two; of no use once it has joined.
+    /// Token that admits the machine in place of the cluster and voter tokens. Unused once the machine has joined.
     pub join_token: Option<Token>,
     /// The administrator's public key: SubjectPublicKeyInfo in DER, ECDSA P-256, 91 bytes.
     pub admin_key: Vec<u8>,
-    /// How many machines must see each other before they form the cluster; 0 for one that only joins.
+    /// Number of machines that must discover each other before bootstrapping the cluster; 0 for a join-only machine.
     pub expect: u32,
-    /// Where other machines may be found, besides those that the local network shows.
+    /// Addresses of other machines, in addition to those discovered on the local network.
     pub peers: Vec<SocketAddr>,
     /// Pod addresses; each node gets a part of it. IPv4, host bits zero.
     pub pod_cidr: Cidr,
     /// Service addresses; `kubernetes` is the first and DNS the tenth. IPv4, host bits zero.
     pub service_cidr: Cidr,
-    /// How packets of pods reach other machines; the same on all machines of a cluster.
+    /// Pod network backend. Must be the same on all machines of a cluster.
     pub overlay: Overlay,
-    /// What the cluster makes when it has formed, once in its life.
+    /// Objects to create once, when the cluster is bootstrapped.
     pub manifests: Manifests,
     /// The store's quota in MiB, if the config sets one; the same on all machines of a cluster.
     pub store_mib: Option<u32>,
-    /// The most machines that vote in the store, an odd number; the usual one if nothing is said.
+    /// Maximum number of Raft voters, an odd number. `None` selects the default.
     pub voters: Option<u32>,
-    /// Whoever signs images of the operating system: Ed25519. With none, an administrator's word is enough.
+    /// Ed25519 public keys trusted to sign OS images. If empty, an administrator can install unsigned images.
     pub upgrade_keys: Vec<[u8; UPGRADE_KEY_BYTES]>,
-    /// What pods have to keep to where their namespace says nothing; the same on all machines of a cluster.
+    /// Pod Security level for namespaces that set none. Must be the same on all machines of a cluster.
     pub pod_security: Option<PodSecurity>,
-    /// Who issues the tokens of ServiceAccounts, as others know it: a URL; the usual one if nothing is said.
+    /// Issuer URL of ServiceAccount tokens. `None` selects the default.
     pub issuer: Option<String>,
-    /// Further names and addresses by which clients reach the API, for its certificate.
+    /// Additional DNS names and IP addresses (SANs) for the API server certificate.
     pub api_names: Vec<String>,
-    /// Whether a cloud's controller-manager completes the Nodes.
+    /// Whether an external cloud-controller-manager initializes Nodes.
     pub external_cloud: bool,
     /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over, if the config sets them.
     pub node_eviction_seconds: Option<u32>,
@@ -112,23 +109,23 @@ pub struct Cluster {
 /// Levels of Kubernetes' Pod Security Standards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PodSecurity {
-    /// Pods may ask for everything; so it is if nothing is said.
+    /// Unrestricted. This is the default.
     Privileged,
-    /// Nothing by which a pod is known to get hold of its machine.
+    /// Prevents known privilege escalations.
     Baseline,
-    /// What pods should do with.
+    /// Enforces pod hardening best practices.
     Restricted,
 }
 
-/// How packets of pods reach other machines.
+/// Backend that carries pod traffic between machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlay {
     /// Encrypted: UDP port 51820.
     #[default]
     WireGuard,
-    /// In the clear, over any network: UDP port 4789.
+    /// Unencrypted, over any network: UDP port 4789.
     Vxlan,
-    /// As they are: the machines share one Ethernet, which lets pods' addresses pass.
+    /// No encapsulation. The machines must share a layer 2 network that allows pod addresses.
     Routes,
 }
 
@@ -137,7 +134,7 @@ pub enum Overlay {
 pub struct Token(Vec<u8>);
 
 impl Token {
-    /// The secret's bytes, to be proven, never to be sent.
+    /// Returns the raw secret. Use it only to compute proofs; never send it.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -149,7 +146,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A registry host and the places to ask in its stead, in order.
+/// A container registry and its mirrors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
     /// The host in image references, as `k8s.gcr.io`, or `*` for every registry without an entry.
@@ -166,21 +163,21 @@ pub struct Registry {
     pub insecure_skip_verify: bool,
 }
 
-/// Who has to have signed some images. Of the rules that an image falls under, the longest counts.
+/// A container image signature rule. The longest matching prefix wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSignatures {
     /// `*`, a registry, or a path in one.
     pub images: String,
-    /// One of them has to have signed: SubjectPublicKeyInfo in DER, ECDSA P-256. With none, no signature is needed.
+    /// Trusted ECDSA P-256 keys as DER SubjectPublicKeyInfo, of which one must have signed the image. If empty, no signature is required.
     pub keys: Vec<Vec<u8>>,
 }
 
-/// One place that serves the images of a registry.
+/// A registry mirror.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
     /// `http[s]://host[:port][/path]`.
     pub url: String,
-    /// PEM certificates to trust for this mirror, besides none: without it the public roots apply.
+    /// The only PEM certificates to trust for this mirror. If unset, the public roots are used.
     pub ca_pem: Option<String>,
     /// Basic authentication.
     pub credential: Option<Credential>,
@@ -193,9 +190,7 @@ pub struct Mirror {
 /// A name and a password for HTTP basic authentication. Its `Debug` form does not show the password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// The user's name.
     pub username: String,
-    /// The secret.
     pub password: String,
 }
 
@@ -217,8 +212,8 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// How patient the machine is. Production values are the programs' own; a machine emulated in software is slower by a
-/// factor, and everything that waits for it must be as much slower.
+/// Timeout scaling. The built-in values suit production; a software-emulated machine is slower by some factor and needs its timeouts scaled
+/// to match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timings {
     /// Multiplies every time-out and interval (heartbeats, elections, probes); 1 to 100.
@@ -231,14 +226,14 @@ impl Default for Timings {
     }
 }
 
-/// One thing that is wrong with a config, for the person who wrote it.
+/// A user-facing validation error in a machine config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// The field's path, as `cluster.token` or `registries[0].mirrors[1].url`; empty for the document as a whole.
+    /// Field path, such as `cluster.token` or `registries[0].mirrors[1].url`. Empty for the document as a whole.
     pub field: String,
-    /// The line in the document, from 1, where it is known.
+    /// 1-based line number, if known.
     pub line: Option<u32>,
-    /// What is wrong, and what would be right.
+    /// Description of the error and of the expected value.
     pub reason: String,
 }
 
@@ -254,7 +249,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// A document that is no machine config, and everything that is wrong with it (at least one problem).
+/// All validation errors of an invalid machine config (at least one).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("the machine config is not usable: {}", join(.problems))]
 pub struct ConfigError {
@@ -266,11 +261,10 @@ fn join(problems: &[Problem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Reads a machine config and checks every value.
+/// Parses and validates a machine config.
 ///
 /// # Errors
-/// All problems that could be found: a document that is no YAML, or has an unknown key or a value of the wrong type,
-/// yields one; otherwise every value that cannot be meant yields its own.
+/// Invalid YAML, an unknown key or a wrong type yields a single problem. Otherwise each invalid value yields one.
 pub fn decode(yaml: &str) -> Result<MachineConfig, ConfigError> {
     decode_as(yaml, validation::Origin::New).map(|(config, _)| config)
 }

@@ -1,5 +1,5 @@
-//! What a machine is told while it runs: a first config, another one to try, the key of its STATE. Which config is in force is
-//! [`crate::active_config`]'s business; here it is judged by this machine, and carried out.
+//! Runtime configuration requests: applying an initial config, trying a new config, and unlocking STATE. This module checks a config
+//! against the machine and applies it; [`crate::active_config`] tracks which config is active.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::node_supervisor::Role;
 use crate::settings::sysctl;
 use crate::{install, network};
 
-/// In less nobody has seen a config work; who asks for more has forgotten it by then.
+/// Bounds of the try mode timeout: long enough to verify a config, and short enough that it is not forgotten.
 const LIMITS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
 
 /// See [`podium_init::protocol::Request::Configure`].
@@ -30,7 +30,7 @@ pub(crate) fn take(
 ) -> Result<ConfigPlan, String> {
     let new = ParsedConfig::read(text).map_err(|error| error.to_string())?;
     if init.shutdown.is_some() {
-        return Err("the machine shuts down".to_owned());
+        return Err("the machine is shutting down".to_owned());
     }
     if let Some(lack) = lack(init, &new.config.machine) {
         return Err(lack);
@@ -41,7 +41,7 @@ pub(crate) fn take(
         Some(old) => changes(init, old, &new.config, limit)?,
     };
     if !dry_run && changes.is_empty() {
-        // Whoever applies the one in force has given up the other.
+        // Reapplying the active config acknowledges any earlier rollback.
         init.config.forget_undone();
         init.broadcast(&Event::Config(init.config.status().clone()));
     }
@@ -58,7 +58,7 @@ pub(crate) fn take(
     Ok(ConfigPlan { digest, changes })
 }
 
-/// What the config asks for, and this machine or its image has not.
+/// Returns an error message if the config needs a module, sysctl or NIC that this machine or its image lacks.
 fn lack(init: &Init, machine: &Machine) -> Option<String> {
     let modules = &init.modules.loader;
     if let Some(name) = machine.modules.iter().find(|name| !modules.has(name)) {
@@ -67,23 +67,23 @@ fn lack(init: &Init, machine: &Machine) -> Option<String> {
         ));
     }
     if let Some(name) = network::modules_for(&machine.network).find(|name| !modules.has(name)) {
-        return Some(format!("machine.network.links: the image has no {name}; that for metal has"));
+        return Some(format!("machine.network.links: the image has no {name} module; use the bare-metal image"));
     }
-    // A module may bring it along.
+    // A configured module may add the sysctl.
     let unknown =
         machine.sysctls.keys().find(|it| machine.modules.is_empty() && !sysctl::exists(it));
     if let Some(name) = unknown {
-        return Some(format!("machine.sysctls.{}: the kernel has none", name.replace('/', ".")));
+        return Some(format!("machine.sysctls.{}: the kernel has no such parameter", name.replace('/', ".")));
     }
     machine.network.lack(&hardware::ports())
 }
 
-/// What a machine without a config would do with this one.
+/// Describes what an unconfigured machine would do with this config.
 fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
     if !init.config.is_missing() || matches!(init.state.status(), StateStatus::Locked { .. }) {
-        return Err("this machine belongs to a cluster, and waits for no config".to_owned());
+        return Err("this machine belongs to a cluster and does not accept an initial config".to_owned());
     }
-    // It may have a STATE, which the stranger would be root beside.
+    // The boot disk may hold a STATE, to which an unauthenticated client must not gain root access.
     install::has_own_drive(&mut init.modules.loader)?;
     let disks = scan::disks();
     if machine.install.is_some() && !has_state(&disks) {
@@ -92,7 +92,7 @@ fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
     }
     match decide(&disks, DiskPreference { named: machine.state_disk.as_deref(), late: false }) {
         Decision::Refuse { reason } => {
-            Err(format!("{reason}; machine.install says where Podium goes"))
+            Err(format!("{reason}; set machine.install to select the installation disk"))
         }
         Decision::Use { disk, .. } | Decision::Make { disk } => {
             Ok(format!("starts, with STATE on {disk}"))
@@ -100,7 +100,7 @@ fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
     }
 }
 
-/// The fields that a member would try.
+/// Checks that a cluster member can try the new config, and returns the changed fields.
 fn changes(
     init: &Init,
     old: &MachineConfig,
@@ -109,10 +109,10 @@ fn changes(
 ) -> Result<Vec<String>, String> {
     let [least, most] = LIMITS;
     if limit < least || limit > most {
-        return Err(format!("a config is tried for {} to {} s", least.as_secs(), most.as_secs()));
+        return Err(format!("the timeout for trying a config must be from {} to {} s", least.as_secs(), most.as_secs()));
     }
     if !init.state.is_mounted() {
-        return Err("this machine has a config already, and no STATE to keep another".to_owned());
+        return Err("this machine has a config already, and cannot store a new one because STATE is not mounted".to_owned());
     }
     if init.config.status().on_trial {
         return Err("another config is being tried".to_owned());
@@ -122,7 +122,7 @@ fn changes(
     Ok(fields.map_err(|error| error.to_string())?.into_iter().map(str::to_owned).collect())
 }
 
-/// The config that is tried stays.
+/// Confirms the config in try mode.
 pub(crate) fn keep(init: &mut Init, digest: &str) -> Result<(), String> {
     init.config.keep(digest)?;
     say(&format!("config {digest} stays"));
@@ -130,7 +130,7 @@ pub(crate) fn keep(init: &mut Init, digest: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Opens STATE, and goes on with the boot.
+/// Unlocks STATE and resumes the boot.
 pub(crate) fn unlock(init: &mut Init, secret: [u8; 32], dry_run: bool) -> Result<(), String> {
     init.state.unlock(secret)?;
     if !dry_run {
@@ -139,7 +139,7 @@ pub(crate) fn unlock(init: &mut Init, secret: [u8; 32], dry_run: bool) -> Result
     Ok(())
 }
 
-/// Does what is due: a config comes into force or is undone, or an installation begins.
+/// Runs due actions: activates or rolls back a config, or starts an installation.
 pub(crate) fn tick(init: &mut Init) {
     let now = uptime();
     if init.installer.next_wake().is_some_and(|at| now >= at) {
@@ -153,7 +153,7 @@ pub(crate) fn tick(init: &mut Init) {
     }
     let failed = init.tune();
     if !failed.is_empty() && init.config.undo(&failed.join("; ")) {
-        // Neither network nor node have run with it.
+        // The network and the node never saw the failed config, so only tuning needs reverting.
         init.tune();
         init.broadcast(&Event::Config(init.config.status().clone()));
         return;
@@ -162,7 +162,7 @@ pub(crate) fn tick(init: &mut Init) {
     init.node.replace(Role::Node(init.config.get().and_then(|it| it.machine.proxy.clone())));
 }
 
-/// The installer has ended. If the disk boots, its STATE is made, takes the config, and the machine starts from it.
+/// Handles the installer's exit. On success, creates STATE on the new disk, stores the config there and reboots from it.
 pub(crate) fn installed(init: &mut Init, succeeded: bool) {
     let Some(path) = init.installer.exited(succeeded) else { return };
     Boot::new(INSTALLED_PHASES).advance(init);
@@ -174,7 +174,7 @@ pub(crate) fn installed(init: &mut Init, succeeded: bool) {
         && let Some(esp) = table.partitions.first()
         && let Err(error) = firmware::boot_first(&mut init.modules.loader, esp)
     {
-        warn(&format!("the firmware is not told to start from {path}; choose it there: {error}"));
+        warn(&format!("cannot set the UEFI boot order; select {path} in the firmware setup: {error}"));
     }
     init.shut_down(ShutdownKind::Reboot, &format!("installed to {path}"), Duration::from_secs(1));
 }

@@ -1,7 +1,7 @@
-//! What the operator sees: one line per fact, with the time since the kernel started in front.
+//! Console logging for PID 1: one line per message, prefixed with the uptime.
 //!
-//! A missing or blocked console must not stop the machine, so output goes through [`podium_init::stderr`]. The kernel's log
-//! has the same lines, and from there the flight recorder ([`crate::recorder_supervisor`]).
+//! A missing or blocked console must not stall the machine, so output goes through [`podium_init::stderr`]. Each line is also written to
+//! the kernel log, where the flight recorder ([`crate::recorder_supervisor`]) reads it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use podium_init::flight_recorder::kmsg::KmsgWriter;
 static LOG: KmsgWriter = KmsgWriter::new("init");
 static LAST_WARNING: Mutex<Option<String>> = Mutex::new(None);
 
-/// Since the kernel started; goes on while the machine is suspended.
+/// Time since the kernel started, including time spent suspended.
 pub(crate) fn uptime() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
@@ -21,28 +21,28 @@ pub(crate) fn uptime() -> Duration {
 /// Prints one line.
 pub(crate) fn say(text: &str) {
     let now = uptime().as_secs_f64();
-    // One write per line: programs that share the console do not cut into it.
+    // One write per line, so that other processes' output cannot interleave with it.
     let line = format!("[{now:8.3}] {text}\r\n");
     podium_init::stderr::write(line.as_bytes());
-    // A test has no place in the log of its machine.
+    // Tests must not write to the host's kernel log.
     if std::process::id() == 1 {
         LOG.say(text);
     }
 }
 
-/// Prints one line that asks for attention.
+/// Prints a warning.
 pub(crate) fn warn(text: &str) {
     say(&format!("!! {text}"));
     let warning = format!("after {} s: {text}", uptime().as_secs());
     *LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner) = Some(warning);
 }
 
-/// The last line that asked for attention, and when.
+/// Returns the most recent warning, with its uptime.
 pub(crate) fn last_warning() -> Option<String> {
     LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// An error and what caused it, in one line.
+/// Formats an error and its causes on one line.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

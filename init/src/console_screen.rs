@@ -1,7 +1,7 @@
-//! The machine at a glance, for who stands in front of it.
+//! Console status screen: a summary of the machine for a local operator.
 //!
-//! A screen always shows it. A serial line is a log, and has it among its lines: when the machine first waits for somebody or is
-//! ready, and whenever Enter is pressed.
+//! An attached display shows it permanently. A serial console prints it among the log lines when the machine first enters maintenance mode
+//! or becomes ready, and whenever Enter is pressed.
 
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
@@ -16,25 +16,25 @@ use crate::console::{last_warning, uptime};
 use crate::init::Init;
 use crate::install::Installer;
 
-/// What the smallest screen has.
+/// Usable width of the smallest display.
 const COLUMNS: usize = 79;
-/// Where values begin.
+/// Column at which values start.
 const INDENT: usize = 12;
-/// Phases that fail without STATE, which the row of the disk says once.
+/// Phases that fail without STATE. The disk row reports that cause once instead.
 const NEED_STATE: [&str; 3] = ["state", "recorder", "slots"];
-/// A line that echoes what it is sent would ask for ever.
+/// Minimum interval between reprints. A serial line that echoes its output would otherwise trigger them endlessly.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Where the page is shown.
+/// Devices and state of the status screen.
 #[derive(Debug, Default)]
 pub(crate) struct ConsoleScreen {
     screen: Option<File>,
-    /// What it has.
+    /// The lines currently on the display.
     shown: Vec<String>,
-    /// The console, for its Enter.
+    /// Console input, read to detect Enter.
     keyboard: Option<File>,
     is_asked: bool,
-    /// When the console last had it, and the node's role then.
+    /// Time of the last print to the console, and the node's role at that time.
     printed: Option<(Duration, String)>,
 }
 
@@ -52,7 +52,7 @@ impl ConsoleScreen {
         self.keyboard.as_ref().map(File::as_fd)
     }
 
-    /// Takes what was typed, which means nothing else.
+    /// Discards console input and requests a reprint.
     pub(crate) fn hear(&mut self) {
         let is_gone = |keyboard: &mut File| match keyboard.read(&mut [0; 256]) {
             Err(error) if error.kind() != ErrorKind::WouldBlock => true,
@@ -63,7 +63,7 @@ impl ConsoleScreen {
     }
 }
 
-/// Shows what has changed.
+/// Redraws the status screen if it has changed.
 pub(crate) fn show(init: &mut Init) {
     let status = init.status();
     let cluster = init.config.get().map(|config| config.cluster.name.as_str());
@@ -77,7 +77,7 @@ pub(crate) fn show(init: &mut Init) {
         page.printed = Some((uptime(), role.or(before).unwrap_or_default()));
     }
     if let Some(screen) = page.screen.as_mut().filter(|_| lines != page.shown) {
-        // No cursor, home, each line cleared behind its end, and all below the last.
+        // Hide the cursor, move it home, and clear the rest of each line and everything below the last.
         let _ = write!(screen, "\x1b[?25l\x1b[H{}\x1b[J", lines.join("\x1b[K\r\n"));
         page.shown = lines;
     }
@@ -163,7 +163,7 @@ fn disk(state: &StateStatus) -> String {
     }
 }
 
-/// A name, and beside it as many lines as its value needs. Others have said some of it, and do not get to move the cursor.
+/// Formats a label and its wrapped value. Strips control characters, because values may come from untrusted sources.
 fn wrap(name: &str, value: &str) -> Vec<String> {
     let mut lines = vec![format!(" {name:<width$}", width = INDENT - 2)];
     for word in value.split(|c: char| c.is_whitespace() || c.is_control()) {
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_says_what_an_operator_asks_first() {
+    fn status_screen_shows_machine_summary() {
         let mut status = Init::new().status();
         (status.version, status.kernel) = ("0.2.0".to_owned(), "6.12".to_owned());
         status.slots.partition = Some("/dev/sda1".into());

@@ -1,4 +1,4 @@
-//! The control socket's server side: connections, requests in, replies and events out, never blocking.
+//! Control socket server of PID 1: accepts connections, reads requests and sends replies and events without blocking.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,9 +11,9 @@ use std::path::Path;
 use podium_init::protocol::frame::{self, FrameBuffer};
 use podium_init::protocol::{Event, Reply, Request};
 
-/// A peer that does not read is let go when this much waits for it.
+/// A client is disconnected when its unsent output exceeds this size.
 const OUTBOX_BYTES_MAX: usize = 1 << 20;
-/// Programs of one machine; more is a mistake.
+/// Only local processes connect, so more connections than this indicate a bug.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The socket and its connections.
@@ -32,12 +32,12 @@ struct Connection {
     subscribed: bool,
 }
 
-/// What a descriptor stands for.
+/// Identifies a polled file descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Descriptor {
-    /// A new connection.
+    /// The listening socket.
     Listener,
-    /// A known connection; whether there is something to be written to it.
+    /// A connection's token, and whether it has pending output.
     Connection(u64, bool),
 }
 
@@ -54,7 +54,7 @@ impl ControlSocket {
         Ok(Self { listener, connections: BTreeMap::new(), next: 0 })
     }
 
-    /// Everything to wait for.
+    /// Returns the file descriptors to poll.
     pub(crate) fn fds(&self) -> Vec<(Descriptor, BorrowedFd<'_>)> {
         let mut fds = vec![(Descriptor::Listener, self.listener.as_fd())];
         for (token, connection) in &self.connections {
@@ -66,12 +66,11 @@ impl ControlSocket {
         fds
     }
 
-    /// Whether anybody hears events.
     pub(crate) fn has_subscribers(&self) -> bool {
         self.connections.values().any(|connection| connection.subscribed)
     }
 
-    /// Takes a new connection.
+    /// Accepts pending connections.
     pub(crate) fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() < CONNECTIONS_MAX && stream.set_nonblocking(true).is_ok() {
@@ -87,7 +86,7 @@ impl ControlSocket {
         }
     }
 
-    /// Reads and writes what can be; the whole requests that arrived come out.
+    /// Performs non-blocking I/O on a connection and returns the complete requests received.
     pub(crate) fn serve(&mut self, token: u64) -> Vec<Request> {
         let mut requests = Vec::new();
         let Some(connection) = self.connections.get_mut(&token) else { return requests };
@@ -98,7 +97,7 @@ impl ControlSocket {
         requests
     }
 
-    /// Answers a connection.
+    /// Sends a reply on a connection.
     pub(crate) fn reply(&mut self, token: u64, reply: &Reply) {
         let open = self.connections.get_mut(&token).is_none_or(|connection| connection.send(reply));
         if !open {
@@ -106,7 +105,7 @@ impl ControlSocket {
         }
     }
 
-    /// From now on the connection gets events.
+    /// Subscribes a connection to events.
     pub(crate) fn subscribe(&mut self, token: u64) {
         if let Some(connection) = self.connections.get_mut(&token) {
             connection.subscribed = true;
@@ -128,7 +127,7 @@ impl ControlSocket {
 }
 
 impl Connection {
-    /// False when the peer is gone.
+    /// Returns false if the client has disconnected.
     fn read(&mut self) -> bool {
         let mut buffer = [0u8; 4096];
         loop {
@@ -142,7 +141,7 @@ impl Connection {
         }
     }
 
-    /// False when the peer does not speak the protocol.
+    /// Returns false on a protocol error.
     fn decode(&mut self, requests: &mut Vec<Request>) -> bool {
         loop {
             match self.inbox.next() {
@@ -184,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// Serves until `count` requests came, answering with Accepted and subscribing who asks.
+    /// Serves until `count` requests have arrived, replying with Accepted and handling subscriptions.
     fn serve(control: &mut ControlSocket, count: usize) -> Vec<Request> {
         let mut requests = Vec::new();
         while requests.len() < count {
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_speaks_nonsense_is_let_go() {
+    fn client_is_disconnected_on_protocol_error() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("init.sock");
         let mut control = ControlSocket::open(&path).expect("listening");

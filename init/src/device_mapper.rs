@@ -1,6 +1,6 @@
-//! Devices of the kernel's device mapper, each of one target (linux/dm-ioctl.h).
+//! Device mapper client (the counterpart of dmsetup) for single-target devices (linux/dm-ioctl.h).
 //!
-//! Why unsafe: the kernel reads and writes memory that we point to, with a layout that only its headers know.
+//! Unsafe code is needed because the ioctl reads and writes a buffer whose layout is defined only in kernel headers.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -10,15 +10,15 @@ use std::os::fd::AsRawFd as _;
 use nix::errno::Errno;
 
 const CONTROL: &str = "/dev/mapper/control";
-/// Of `struct dm_ioctl`.
+/// Size of `struct dm_ioctl`.
 const HEAD_BYTES: u32 = 312;
-/// Of `struct dm_target_spec`; its parameters are behind it.
+/// Size of `struct dm_target_spec`, which the target's parameters follow.
 const TARGET_BYTES: usize = 40;
 
 const SUSPENDED: u32 = 1 << 1;
 const SKIP_LOCKFS: u32 = 1 << 10;
 const NO_FLUSH: u32 = 1 << 11;
-/// The kernel wipes its copy of the request: a key may be in it.
+/// Makes the kernel wipe its copy of the request, which may contain a key.
 const SECURE_DATA: u32 = 1 << 15;
 
 #[derive(Clone, Copy)]
@@ -31,7 +31,7 @@ enum Command {
     Message = 14,
 }
 
-/// `struct dm_ioctl`, and what is behind it.
+/// `struct dm_ioctl` followed by its payload.
 #[repr(C)]
 struct Request {
     version: [u32; 3],
@@ -49,54 +49,47 @@ struct Request {
 
 const _: () = assert!(std::mem::offset_of!(Request, data) == HEAD_BYTES as usize);
 
-/// The way to it.
+/// Handle to the device mapper's control device.
 #[derive(Debug)]
 pub struct DeviceMapper(File);
 
-/// What a device does with all its sectors.
+/// A device mapper target that covers an entire device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Target {
-    /// `crypt`, `multipath`, `error`; empty for a device that has none yet.
+    /// Target type: `crypt`, `multipath` or `error`. Empty if no table is loaded yet.
     pub kind: String,
-    /// Of 512 bytes.
+    /// Length in 512-byte sectors.
     pub sectors: u64,
-    /// Its parameters; in a [`Status`], what it says of itself.
+    /// Target parameters or, in a [`Status`], the target's status line.
     pub text: String,
 }
 
-/// How a device stands.
+/// Status of a mapped device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Its major and minor number.
+    /// Device number (major and minor).
     pub device: u64,
-    /// It holds all that it is sent.
+    /// Whether the device is suspended and queues all I/O.
     pub suspended: bool,
-    /// What it does.
     pub target: Target,
 }
 
 impl DeviceMapper {
-    /// Needs the module `dm_mod`.
-    ///
-    /// # Errors
-    /// The kernel's, as those of all here.
+    /// Opens the control device. Requires the `dm_mod` module.
     pub fn open() -> io::Result<Self> {
         File::options().read(true).write(true).open(CONTROL).map(Self)
     }
 
-    /// Makes a device, and gives its major and minor number.
+    /// Creates a device and returns its device number.
     ///
     /// # Errors
-    /// `EBUSY` if there is one of the name.
+    /// `EBUSY` if the name is in use.
     pub fn create(&self, name: &str, target: &Target) -> io::Result<u64> {
         let device = self.ask(Command::Create, name, &[])?.device;
         self.replace(name, target).map(|()| device)
     }
 
-    /// Gives a device another target. What the old one has passed on is waited for; what it holds goes to the new one.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Replaces a device's target. Waits for in-flight I/O; queued I/O goes to the new target.
     pub fn replace(&self, name: &str, target: &Target) -> io::Result<()> {
         let (first, status_and_next) = ([0; 8], [0; 8]);
         let head = [first, target.sectors.to_ne_bytes(), status_and_next].concat();
@@ -105,20 +98,14 @@ impl DeviceMapper {
         self.ask(Command::Resume, name, &[]).map(drop).map_err(Into::into)
     }
 
-    /// Says something to a device's target.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Sends a message to a device's target.
     pub fn tell(&self, name: &str, message: &str) -> io::Result<()> {
         let sector = [0; 8];
         self.ask(Command::Message, name, &[&sector, message.as_bytes()].concat())?;
         Ok(())
     }
 
-    /// `None` if there is no such device.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Returns a device's status, or `None` if it does not exist.
     pub fn status(&self, name: &str) -> io::Result<Option<Status>> {
         let answer = match self.ask(Command::Status, name, &[]) {
             Err(Errno::ENXIO) => return Ok(None),
@@ -129,10 +116,10 @@ impl DeviceMapper {
         Ok(Some(Status { device: answer.device, suspended, target: target.unwrap_or_default() }))
     }
 
-    /// One that is gone is removed.
+    /// Removes a device. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// `EBUSY` while it is open.
+    /// `EBUSY` while the device is open.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         match self.ask(Command::Remove, name, &[]) {
             Ok(_) | Err(Errno::ENXIO) => Ok(()),
@@ -161,7 +148,7 @@ impl DeviceMapper {
     }
 }
 
-/// With a zero behind it.
+/// Copies text into a NUL-terminated buffer.
 fn ended<const BYTES: usize>(text: &[u8]) -> [u8; BYTES] {
     let mut bytes = [0; BYTES];
     bytes.iter_mut().take(BYTES.saturating_sub(1)).zip(text).for_each(|(to, from)| *to = *from);

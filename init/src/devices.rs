@@ -1,4 +1,4 @@
-//! The devices that PID 1 itself listens to or serves.
+//! Devices that PID 1 handles directly: UEFI variables, power button, TPM, uevents and watchdog.
 
 pub(crate) mod firmware;
 pub(crate) mod power;
@@ -10,10 +10,10 @@ use power::PowerButton;
 use uevent::Uevents;
 use watchdog::Watchdog;
 
-/// What the machine has of them.
+/// The devices that PID 1 has open.
 #[derive(Debug, Default)]
 pub(crate) struct Devices {
-    /// The kernel's word on devices that come and go.
+    /// Kernel hotplug events.
     pub(crate) uevents: Option<Uevents>,
     pub(crate) power_buttons: Vec<PowerButton>,
     pub(crate) watchdog: Option<Watchdog>,

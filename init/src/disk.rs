@@ -1,14 +1,12 @@
-//! Disks: what is on them, which partition becomes STATE, and how it is made, grown and mounted.
+//! Disk management: scans disks, selects the STATE partition, and creates, grows and mounts it. Also finds the EFI system partition.
 //!
-//! [`selection`] is the safety rule, a pure function of what was read; [`gpt`] and [`ext4`] are the formats; [`scan`]
-//! reads the disks and [`state`] carries the decision out. The EFI system partition is found here too.
-//!
-//! | module | job |
-//! |---|---|
-//! | [`partition_table`] | writes partition tables, and takes them away |
-//! | [`encryption`] | an encrypted STATE: its head, and dm-crypt behind it |
-//! | [`storage`] | more disks, for pods |
-//! | [`media`] | file systems that are known by their label, and only read |
+//! - [`scan`] reads the disks.
+//! - [`selection`] decides, as a pure function, which disk is safe to use, and [`state`] carries out the decision.
+//! - [`gpt`] and [`ext4`] implement the on-disk formats.
+//! - [`partition_table`] writes and erases partition tables.
+//! - [`encryption`] handles an encrypted STATE: its header and dm-crypt.
+//! - [`storage`] manages additional disks for pods.
+//! - [`media`] finds read-only file systems by label.
 
 pub(crate) mod encryption;
 pub(crate) mod ext4;

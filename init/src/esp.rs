@@ -1,6 +1,6 @@
-//! The EFI system partition: the firmware boots from it, and a person may leave the machine config there.
+//! Access to the EFI system partition (ESP), which the firmware boots from and which may hold the machine config.
 //!
-//! It is FAT, which has no journal and suffers from every power cut, so it is mounted only while somebody uses it.
+//! FAT has no journal and is easily corrupted by power loss, so the partition is mounted only while in use.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,7 @@ use crate::modules::{ModuleList, ModuleLoader};
 
 const MOUNT_POINT: &str = "/run/podium/esp";
 
-/// The devices of all EFI system partitions. If there are any, what it takes to mount them is loaded.
+/// Returns the devices of all EFI system partitions. If there are any, loads the modules needed to mount them.
 pub(crate) fn partitions(modules: &mut ModuleLoader) -> Vec<PathBuf> {
     let partitions = scan::efi_partitions(&scan::disks());
     if !partitions.is_empty() {
@@ -25,10 +25,7 @@ pub(crate) fn partitions(modules: &mut ModuleLoader) -> Vec<PathBuf> {
     partitions
 }
 
-/// Mounts a partition, or a medium, read-only and gives its folder to `work`.
-///
-/// # Errors
-/// Those of mounting and unmounting, and those of `work`.
+/// Mounts a partition or medium read-only, calls `work` with the mount point, and unmounts it.
 pub(crate) fn with_mounted<T>(
     device: &Path,
     file_system: &str,

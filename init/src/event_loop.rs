@@ -1,8 +1,8 @@
-//! The one loop that PID 1 spends its life in: waits for something to happen, and has it handled.
+//! Main event loop of PID 1.
 //!
-//! The loop polls: a few dozen descriptors at most, listed afresh each time from what is open, so that nothing has to
-//! be registered and forgotten. Every decision with a memory is a state machine of its own ([`crate::supervisor`],
-//! [`crate::shutdown`]); here events are carried to them.
+//! The loop uses poll(2) on at most a few dozen descriptors and rebuilds the list on every iteration, so there are no registrations to keep
+//! in sync. Stateful decisions live in separate state machines ([`crate::supervisor`], [`crate::shutdown`]); this module only dispatches
+//! events to them.
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
@@ -25,11 +25,11 @@ mod signals;
 
 pub(crate) use signals::block_signals;
 
-/// When the power button or a signal shuts the machine down, pods have this long; their own grace is 30 s unless they say
-/// otherwise, and a preStop hook may come before it.
+/// Pod grace period for a shutdown triggered by the power button or a signal. Allows for the default 30 s termination grace period and a
+/// preceding preStop hook.
 const GRACE: Duration = Duration::from_secs(90);
 
-/// What a readable descriptor means.
+/// The event source behind a polled descriptor.
 #[derive(Clone, Copy, Debug)]
 enum EventSource {
     Signals,
@@ -41,7 +41,7 @@ enum EventSource {
     Control(Descriptor),
 }
 
-/// Serves until the machine is off.
+/// Handles events until the machine shuts down.
 pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> ! {
     loop {
         for ready in wait(&init, signals.as_ref()) {
@@ -68,7 +68,7 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
     }
 }
 
-/// Does what is due.
+/// Handles expired timers.
 fn tick(init: &mut Init) {
     configure::tick(init);
     init.node.tick();
@@ -83,7 +83,7 @@ fn tick(init: &mut Init) {
     init.step_shutdown(shutdown::Event::Tick);
 }
 
-/// When something is due next.
+/// Returns the earliest timer deadline.
 fn next_wake(init: &Init) -> Option<Duration> {
     let due = [
         init.node.next_wake(),
@@ -99,7 +99,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
     due.into_iter().flatten().min()
 }
 
-/// Waits until a descriptor is ready or something is due.
+/// Waits until a descriptor is ready or a timer expires.
 fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
     let descriptors = descriptors(init, signals);
     let mut fds: Vec<PollFd<'_>> = descriptors
@@ -121,7 +121,7 @@ fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
     ready.map(|((ready, _), _)| *ready).collect()
 }
 
-/// Everything to wait for.
+/// Returns the descriptors to poll.
 fn descriptors<'a>(
     init: &'a Init,
     signals: Option<&'a SignalFd>,

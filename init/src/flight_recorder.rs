@@ -1,18 +1,18 @@
-//! The flight recorder: what a machine and its kernel said in its last boots, and how each of them ended.
+//! Flight recorder (compare journald's per-boot logs): persistent kernel and process logs of recent boots, and the reason each boot ended.
 //!
 //! ```text
-//! /var/lib/podium/recorder/000017/    a boot
-//!     about                boot=<id> version=0.2.0 kernel=… began=<seconds since 1970>
+//! /var/lib/podium/recorder/000017/    one boot
+//!     about                boot=<id> version=0.2.0 kernel=… began=<Unix seconds>
 //!     build                the image's build ID; absent in copies and in boots of version 0.1.0
-//!     begin                its first lines: [   12.345678] text
-//!     recent.0, recent.1   the rest, in turns
-//!     end                  why it ended, if it ended in order; by PID 1
-//!     panic, watchdog      what the next boot found: the kernel's last words, and whether it was reset
-//! /var/lib/podium/recorder/of/<machine>/…   the same, of another machine
+//!     begin                the first lines: [   12.345678] text
+//!     recent.0, recent.1   later lines, rotated
+//!     end                  reason for a clean shutdown, written by PID 1
+//!     panic, watchdog      written by the next boot: the pstore panic log, and a watchdog reset marker
+//! /var/lib/podium/recorder/of/<machine>/…   copies of another machine's boots
 //! ```
 //!
-//! A child of PID 1 writes by [`Writer`] what it reads from the kernel's log ([`kmsg`]); the node does the same for other machines.
-//! Nothing here waits for a disk, so the last seconds before a power cut may be missing. Wherever a write was cut, the rest is read.
+//! A child of PID 1 copies the kernel log ([`kmsg`]) to disk with [`Writer`]; the node does the same for other machines' logs. Writes are
+//! not synced, so the last seconds before a power loss may be missing. Readers tolerate a torn write at any point.
 
 use std::fs;
 use std::io;
@@ -26,37 +26,37 @@ use crate::os_image::{BuildId, OsImageId};
 use kmsg::Line;
 pub use writer::Writer;
 
-/// Where a machine keeps its own boots.
+/// Directory of this machine's boot logs.
 pub const FOLDER: &str = "/var/lib/podium/recorder";
-/// In there: a folder for each machine of which it keeps a copy.
+/// Subdirectory with copies of other machines' logs, one directory per machine.
 pub const COPIES: &str = "of";
-/// How many boots of its own a machine keeps: more than one bad upgrade takes.
+/// Number of its own boots that a machine retains. Exceeds the number that a failed upgrade uses.
 pub const BOOTS: usize = 10;
-/// With this code PID 1 ends if it hangs before a watchdog is armed, as programs do that `timeout` ends.
+/// Exit code of PID 1 if it hangs before the watchdog is armed. The `timeout` command uses the same code.
 pub const HUNG: u8 = 124;
-/// The kernel keeps some 10 KiB of each panic, and of a boot loop there may be several.
+/// Size limit of the panic log. The kernel saves about 10 KiB per panic, and a boot loop may leave several.
 const PANIC_BYTES: usize = 128 * 1024;
-/// A version, a kernel's release or an id is shorter.
+/// Length limit for a version, kernel release or ID.
 const WORD_LETTERS: usize = 64;
-/// A panic of PID 1 with its place is shorter.
+/// Length limit for a shutdown reason, enough for a PID 1 panic message with its location.
 const END_LETTERS: usize = 1000;
 
-/// The id of the boot that goes on.
+/// Returns the current boot ID.
 pub fn this_boot() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     id.trim().to_owned()
 }
 
-/// Which boot it is.
+/// Metadata that identifies a boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BootInfo {
-    /// Random per boot.
+    /// The kernel's random boot ID.
     pub boot: String,
     /// The version of the OS image.
     pub version: String,
     /// The kernel's release.
     pub kernel: String,
-    /// By the clock of the machine that writes, in seconds since 1970.
+    /// Start time in Unix seconds, by the clock of the recording machine.
     pub began: u64,
 }
 
@@ -88,19 +88,19 @@ impl BootInfo {
     }
 }
 
-/// What tells how a boot ended.
+/// Recorded evidence of how a boot ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShutdownEvidence {
-    /// What PID 1 noted, if it came to that.
+    /// The shutdown reason, if PID 1 recorded one.
     pub end: Option<String>,
-    /// What the kernel called its panic.
+    /// The kernel panic message.
     pub panic: Option<String>,
     /// Whether the watchdog reset the machine.
     pub watchdog: bool,
 }
 
 impl ShutdownEvidence {
-    /// What the next boot finds: the kernel's last words as pstore has them, or nothing; and what the watchdog says.
+    /// Builds the evidence available to the next boot: the pstore panic log (possibly empty) and the watchdog's reset flag.
     pub fn found(panic: &str, watchdog: bool) -> Self {
         let panic = panic.rsplit_once("Kernel panic - not syncing: ").map(|(_, reason)| reason);
         let panic = panic.and_then(|reason| reason.lines().next()).map(str::to_owned);
@@ -108,9 +108,9 @@ impl ShutdownEvidence {
     }
 }
 
-/// How a boot ended, in words. What came after an end in order came from what was booted then, and kept nothing itself.
+/// Describes how a boot ended. A panic or reset after a clean shutdown belongs to a later boot that recorded nothing itself.
 pub fn cause(evidence: &ShutdownEvidence) -> String {
-    // The kernel tells the status as `wait` would.
+    // The kernel prints the exit status in `wait` format.
     let hung = format!("Attempted to kill init! exitcode={:#010x}", u32::from(HUNG) << 8);
     let reset = match (&evidence.panic, evidence.watchdog) {
         (Some(panic), _) if *panic == hung => {
@@ -128,14 +128,11 @@ pub fn cause(evidence: &ShutdownEvidence) -> String {
     }
 }
 
-/// Notes in the newest boot why it ends, if it is the boot of this id.
-///
-/// # Errors
-/// It cannot be written.
+/// Records the shutdown reason in the newest boot, if that boot has the given ID.
 pub fn note_end(root: &Path, boot: &str, why: &str) -> io::Result<()> {
     match boots(root).first() {
         Some(newest) if newest.about.boot == boot => {
-            // One line, whatever another machine says of itself.
+            // The reason may come from another machine, so force it onto one line.
             let plain = |letter: char| if letter.is_control() { ' ' } else { letter };
             let why: String = why.chars().take(END_LETTERS).map(plain).collect();
             fs::write(newest.folder.join("end"), why)
@@ -144,16 +141,12 @@ pub fn note_end(root: &Path, boot: &str, why: &str) -> io::Result<()> {
     }
 }
 
-/// Notes in the newest boot what the next one has found: the kernel's last words, if there are any, and whether the watchdog reset the
-/// machine. To be called before a [`Writer`] begins.
-///
-/// # Errors
-/// It cannot be written.
+/// Adds the panic log and watchdog reset flag found at startup to the newest recorded boot. Call this before starting a [`Writer`].
 pub fn note_found(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
     if panic.is_empty() && !watchdog {
         return Ok(());
     }
-    // What died before it had STATE left words all the same.
+    // Keep the panic log even if the machine crashed before it ever mounted STATE.
     let folder = boots(root).first().map_or_else(|| folder(root, 0), |boot| boot.folder.clone());
     fs::create_dir_all(&folder)?;
     if watchdog {
@@ -167,17 +160,14 @@ pub fn note_found(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
 }
 
 /// Records which build the newest boot runs.
-///
-/// # Errors
-/// The file cannot be written.
 pub fn note_build(root: &Path, build: BuildId) -> io::Result<()> {
     boots(root)
         .first()
         .map_or(Ok(()), |boot| fs::write(boot.folder.join("build"), build.to_string()))
 }
 
-/// Why a version does not run that was tried, if that is not too long ago. Its own boots tell, or else what was found after the boot that
-/// ended for it.
+/// Returns why an attempted version failed, if the relevant boots are still retained. Uses that version's own boots, or else the evidence
+/// found after the reboot into it.
 pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
     let version = image.version.to_string();
     let build = image.build.map(|build| build.to_string()).unwrap_or_default();
@@ -198,22 +188,21 @@ pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
     })
 }
 
-/// A boot that is on the disk.
+/// A boot log stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedBoot {
-    /// Which it was.
     pub about: BootInfo,
     folder: PathBuf,
 }
 
 impl RecordedBoot {
-    /// What was said, up to the kernel's last words.
+    /// Returns the boot's log lines, including any kernel panic log.
     pub fn lines(&self) -> Vec<Line> {
         let parts = segments::read(&self.folder);
         let mut lines: Vec<Line> = parts.into_iter().flat_map(|(_, lines)| lines).collect();
         let words = last_words(&self.text("panic"));
         if let Some(first) = words.first() {
-            // What both have, the kernel has to the end.
+            // Where the two logs overlap, prefer the panic log, which continues to the end.
             let known = lines.iter().rposition(|line| line == first);
             lines.truncate(known.unwrap_or(lines.len()));
         }
@@ -221,12 +210,11 @@ impl RecordedBoot {
         lines
     }
 
-    /// How it ended, in words. Of the boot that goes on this means nothing.
+    /// Describes how the boot ended. Meaningless for the current boot.
     pub fn cause(&self) -> String {
         cause(&self.evidence())
     }
 
-    /// What tells it.
     pub fn evidence(&self) -> ShutdownEvidence {
         let end = Some(self.text("end")).filter(|end| !end.is_empty());
         let watchdog = self.folder.join("watchdog").exists();
@@ -239,13 +227,13 @@ impl RecordedBoot {
     }
 }
 
-/// The boots that are kept, the newest first.
+/// Returns the recorded boots, newest first.
 pub fn boots(root: &Path) -> Vec<RecordedBoot> {
     let mut numbers = numbers(root);
     numbers.sort_unstable_by(|one, other| other.cmp(one));
     let boot = |number| {
         let folder = folder(root, number);
-        // Without it, the power was cut while the boot began.
+        // The file is missing if power was lost at the start of that boot.
         let about = fs::read_to_string(folder.join("about")).unwrap_or_default();
         RecordedBoot { about: BootInfo::parse(&about), folder }
     };
@@ -261,7 +249,7 @@ fn numbers(root: &Path) -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// A dump of the kernel's log has the level of each line in front: `<6>[   12.345678] text`.
+/// Parses a kernel log dump, whose lines start with a log level: `<6>[   12.345678] text`.
 fn last_words(panic: &str) -> Vec<Line> {
     let line = |line: &str| Line::parse(line.strip_prefix('<')?.split_once('>')?.1);
     panic.lines().filter_map(line).collect()

@@ -1,4 +1,4 @@
-//! The machine's network cards, disks and processor, as the kernel shows them in `/sys` and `/proc`. Nothing is changed here.
+//! Read-only hardware inventory from `/sys` and `/proc`: NICs, disks and CPU features, including Node Feature Discovery labels.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// Node Feature Discovery's, so that manifests which were written for it find their nodes.
+/// Node Feature Discovery's label prefix, so that existing node selectors work.
 const LABELS: &str = "feature.node.kubernetes.io";
-/// What programs are built for or made faster by: the kernel's word, and that of the label.
+/// CPU features relevant to workloads: the kernel's flag and the label name.
 const FEATURES: [(&str, &str); 12] = [
     ("aes", "AESNI"),
     ("amx_tile", "AMXTILE"),
@@ -24,55 +24,51 @@ const FEATURES: [(&str, &str); 12] = [
     ("svm", "SVM"),
     ("vmx", "VMX"),
 ];
-/// Classes of PCI devices that pods are placed by: network, display, coprocessors, accelerators.
+/// PCI device classes relevant to scheduling: network, display, coprocessors and accelerators.
 const CLASSES: [&str; 4] = ["02", "03", "0b40", "12"];
 
-/// A port of a network card.
+/// A physical network interface (NIC port).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPort {
-    /// As `eth0`; it may be another at the next boot.
+    /// Interface name, such as `eth0`. May change between boots.
     pub name: String,
-    /// Its own, also in a bond: `52:54:00:12:34:56`.
+    /// Permanent MAC address, even when bonded, such as `52:54:00:12:34:56`.
     pub mac: String,
-    /// As `e1000e`.
+    /// Kernel driver, such as `e1000e`.
     pub driver: String,
-    /// Where its card is, as `0000:03:00.1`.
+    /// PCI address, such as `0000:03:00.1`.
     pub pci: String,
-    /// Whether it is in a bond.
     pub is_bonded: bool,
 }
 
-/// A whole disk, or a drive for media.
+/// A whole disk or a removable media drive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drive {
-    /// As `/dev/sda`; it may be another at the next boot.
+    /// Device path, such as `/dev/sda`. May change between boots.
     pub path: String,
-    /// Its size.
+    /// Capacity.
     pub bytes: u64,
-    /// As its maker calls it.
     pub model: String,
-    /// Its own number.
     pub serial: String,
-    /// What it is.
     pub kind: DriveKind,
-    /// Whether it can be written to, and not be taken out.
+    /// True if the drive is writable and not removable.
     pub is_fixed: bool,
 }
 
-/// How a disk keeps its data.
+/// Storage technology of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DriveKind {
-    /// It turns, or does not say.
+    /// Rotational or unknown.
     #[default]
     Hdd,
-    /// Flash, behind SATA or SAS.
+    /// SATA or SAS flash.
     Ssd,
-    /// Flash, on PCI.
+    /// PCI-attached flash.
     Nvme,
 }
 
 impl NetworkPort {
-    /// The link of this name, if hardware is behind it.
+    /// Looks up an interface by name. Returns `None` for virtual interfaces.
     pub fn named(name: &str) -> Option<Self> {
         let folder = Path::new("/sys/class/net").join(name);
         let device = match text(&folder.join("ifalias")).as_str() {
@@ -92,7 +88,7 @@ impl NetworkPort {
 }
 
 impl Drive {
-    /// The size of its sectors, by which its partition table counts.
+    /// Logical sector size, the unit of the partition table.
     pub fn sector_bytes(&self) -> Option<u64> {
         let folder = Path::new("/sys/block").join(last(Path::new(&self.path)));
         text(&folder.join("queue/logical_block_size")).parse().ok()
@@ -118,7 +114,7 @@ impl fmt::Display for Drive {
     }
 }
 
-/// All ports, by name.
+/// Returns all NICs, sorted by name.
 pub fn ports() -> Vec<NetworkPort> {
     entries("/sys/class/net")
         .iter()
@@ -126,7 +122,7 @@ pub fn ports() -> Vec<NetworkPort> {
         .collect()
 }
 
-/// All drives that hold something, by name.
+/// Returns all drives of non-zero size, sorted by name.
 pub fn drives() -> Vec<Drive> {
     if crate::native::is_native() {
         // sysfs lists the host's drives.
@@ -135,8 +131,8 @@ pub fn drives() -> Vec<Drive> {
     entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
 }
 
-/// Whether another machine serves a device by NVMe over TCP, as it does the copy of a replicated volume. It may stop answering, and what it
-/// calls its partitions is not to be believed. `device` is the controller, or a subsystem that links to it.
+/// Returns true for an NVMe/TCP device, such as a remote volume replica. It may become unresponsive, and its partition names are untrusted.
+/// `device` is the controller, or a subsystem that links to it.
 fn is_far(folder: &Path) -> bool {
     let device = folder.join("device");
     let below = fs::read_dir(&device).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -149,7 +145,7 @@ fn drive(folder: &Path) -> Option<Drive> {
     if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" || is_far(folder) {
         return None;
     }
-    // SCSI has it in a page of its own, behind four bytes.
+    // SCSI reports the serial number in VPD page 0x80, after a four-byte header.
     let page = fs::read(folder.join("device/vpd_pg80")).unwrap_or_default();
     let serials = [read("serial"), read("device/serial"), plain(page.get(4..).unwrap_or_default())];
     let kind = match read("queue/rotational").as_str() {
@@ -167,12 +163,12 @@ fn drive(folder: &Path) -> Option<Drive> {
     })
 }
 
-/// What the firmware says of the machine, as its `sys_vendor`.
+/// Reads a DMI attribute, such as `sys_vendor`.
 pub fn firmware_says(what: &str) -> String {
     text(&Path::new("/sys/class/dmi/id").join(what))
 }
 
-/// The machine in one line.
+/// Returns a one-line hardware summary.
 pub fn summary() -> String {
     let made = ["sys_vendor", "product_name", "product_serial"].map(firmware_says).join(" ");
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -181,7 +177,7 @@ pub fn summary() -> String {
     format!("{}, {processors} processors, {mebibytes} MiB", made.trim())
 }
 
-/// The labels by which pods may ask for this machine's hardware; each is `true`.
+/// Returns the Node labels that describe this machine's hardware. Each has the value `true`.
 pub fn labels() -> BTreeSet<String> {
     let device = |folder: &PathBuf| ["class", "vendor"].map(|file| text(&folder.join(file)));
     let devices: Vec<_> = entries("/sys/bus/pci/devices").iter().map(device).collect();
@@ -219,13 +215,13 @@ fn text(file: &Path) -> String {
     plain(&fs::read(file).unwrap_or_default())
 }
 
-/// What a device says of itself goes to consoles.
+/// Keeps only printable ASCII, because device-supplied strings are shown on consoles.
 fn plain(bytes: &[u8]) -> String {
     let letters = bytes.iter().filter(|byte| byte.is_ascii_graphic() || **byte == b' ');
     letters.map(|byte| char::from(*byte)).collect::<String>().trim().to_owned()
 }
 
-/// A shell glob with `*`, `?` and `[…]`, as the kernel writes them into aliases.
+/// Matches a shell glob with `*`, `?` and `[…]`, as used in kernel module aliases.
 pub fn matches(pattern: &str, text: &str) -> bool {
     /// The rest of the pattern, if its first element matches the byte.
     fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
@@ -271,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_name_features_kinds_of_disks_and_devices_that_pods_ask_for() {
+    fn labels_cover_cpu_features_disk_types_and_pci_devices() {
         let drive = |kind, is_fixed| Drive { kind, is_fixed, ..Drive::default() };
         let drives = [drive(DriveKind::Nvme, true), drive(DriveKind::Hdd, false)];
         let devices = [["0x030200", "0x10de"], ["0x060100", "0x8086"]].map(|it| it.map(From::from));

@@ -1,8 +1,8 @@
 //! Accounting of the time that PID 1 spends blocked on drivers and disks.
 //!
 //! A RAID controller can take minutes to initialize, and a large file system minutes to grow. Code that may block that long holds a
-//! [`Guard`]. Until the guard's timeout, the watchdog is fed from another thread. The time does not count against a version on trial
-//! or against a node whose reports PID 1 could not read.
+//! [`Guard`]. Until the guard's timeout, another thread feeds the watchdog. The time counts neither toward boot assessment nor against a
+//! node whose reports PID 1 could not read.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -47,7 +47,7 @@ fn waits() -> MutexGuard<'static, Waits> {
 }
 
 struct Waits {
-    /// Of the waits in progress, innermost last.
+    /// Timeouts of the waits in progress, innermost last.
     timeouts: Vec<Duration>,
     last_progress: Duration,
     total: Duration,

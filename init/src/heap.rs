@@ -1,29 +1,26 @@
-//! How `node` keeps no more memory than it uses: what PID 1 tells its allocator, and what it does itself.
+//! glibc malloc tuning and periodic heap trimming, which keep the resident memory of `node` close to its actual use.
 //!
-//! glibc has a heap for each thread, and shrinks one only at its end. So each would stay as large as it ever was: that of the first
-//! thread, which has read the store's log, for good. One heap for all threads would mend that too, but makes a pod a third dearer.
+//! glibc has one arena per thread and shrinks each only from the top, so arenas stay at their peak size. That is permanent for the main
+//! thread, which reads the store's log. A single arena would also fix this, but raises the cost of a pod by a third.
 //!
-//! Why unsafe: only a function of C gives back what is free in the middle of a heap.
+//! Unsafe code is needed because only a C function can release free pages in the middle of a heap.
 #![allow(unsafe_code)]
 
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A variable of the environment. Left to itself, glibc takes the largest answer so far for the size of those to come, and keeps that
-/// room in each thread's heap.
+/// Environment variable that PID 1 sets to fix the mmap threshold. Otherwise glibc raises it to the size of the largest response so far,
+/// and retains that much in every arena.
 pub const SETTINGS: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
 
 const PAUSE_MIN: Duration = Duration::from_secs(10);
-/// A round holds up whoever allocates, and longer in a larger heap: the pause is so many times as long as it took.
+/// Ratio of the pause to the last trim's duration. Trimming blocks allocations, for longer in a larger heap.
 const PAUSE_PER_ROUND: u32 = 1000;
-/// A round in which the whole machine stood still says nothing of the next.
+/// Caps the pause, in case a trim was slow only because the whole machine was stalled.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// From now on, free pages of this process go back to the kernel.
-///
-/// # Errors
-/// No thread can be started.
+/// Starts a thread that periodically returns free heap pages to the kernel.
 pub fn keep_small() -> io::Result<()> {
     let rounds = || {
         let mut took = Duration::ZERO;
@@ -38,7 +35,7 @@ pub fn keep_small() -> io::Result<()> {
 }
 
 fn give_back() {
-    // SAFETY: it takes no pointer, touches only what is free, and holds each heap's lock meanwhile.
+    // SAFETY: `malloc_trim` takes no pointers, touches only free memory, and holds each arena's lock while it works.
     unsafe { nix::libc::malloc_trim(0) };
 }
 
@@ -53,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_free_between_what_is_used_goes_back() {
+    fn trim_releases_free_pages_of_fragmented_heap() {
         let mut pieces: Vec<_> = (0..128 * 1024).map(|at| (at, vec![1_u8; 1024])).collect();
         pieces.retain(|(at, _)| at % 1024 == 0);
         let before = own_mebibytes();

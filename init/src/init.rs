@@ -1,4 +1,4 @@
-//! Everything that PID 1 holds, and the little that concerns more than one part of it.
+//! Top-level state of PID 1, and the operations that span several of its components.
 
 use std::time::Duration;
 
@@ -24,10 +24,10 @@ use crate::release::Release;
 use crate::settings::Settings;
 use crate::shutdown::{self, Shutdown};
 
-/// Pods of a version that is given up, or of a machine that is reset: their own grace would be longer, but the machine does not serve.
+/// Pod grace period after a failed boot assessment or for a reset. Shorter than usual, because the machine is not serving.
 const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
 
-/// PID 1, part by part.
+/// State of PID 1, with one field per component.
 #[derive(Debug)]
 pub(crate) struct Init {
     pub(crate) release: Release,
@@ -38,21 +38,21 @@ pub(crate) struct Init {
     pub(crate) state: StatePartition,
     pub(crate) installer: Installer,
     pub(crate) boots: BootSlots,
-    /// How the boot before this one ended, in words.
+    /// Description of how the previous boot ended.
     pub(crate) ended: Option<String>,
     pub(crate) settings: Settings,
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
     pub(crate) recorder: RecorderSupervisor,
     pub(crate) page: ConsoleScreen,
-    /// Once the boot has come so far.
+    /// Set once the boot has opened the control socket.
     pub(crate) control: Option<ControlSocket>,
-    /// Once somebody asked for it.
+    /// Set once a shutdown has been requested.
     pub(crate) shutdown: Option<Shutdown>,
 }
 
 impl Init {
-    /// What there is before the first phase of the boot.
+    /// Creates the state that precedes the first boot phase.
     pub(crate) fn new() -> Self {
         Self {
             release: Release::default(),
@@ -74,7 +74,7 @@ impl Init {
         }
     }
 
-    /// All that other programs may know.
+    /// Returns the status reported over the control socket.
     pub(crate) fn status(&self) -> Status {
         Status {
             version: self.release.version.clone(),
@@ -94,12 +94,12 @@ impl Init {
         }
     }
 
-    /// How much slower than usual the machine is.
+    /// Timeout multiplier for slow machines.
     pub(crate) fn factor(&self) -> u32 {
         self.config.get().map_or(1, |config| config.timings.factor)
     }
 
-    /// Gives the kernel the modules, parameters and disks of the config, and says what failed.
+    /// Applies the config's kernel modules, sysctls and data disks. Returns the errors.
     pub(crate) fn tune(&mut self) -> Vec<String> {
         let Some(machine) = self.config.get().map(|config| &config.machine) else {
             return Vec::new();
@@ -114,10 +114,10 @@ impl Init {
         failed
     }
 
-    /// Reboots, with less on the disk.
+    /// Wipes the given scope and reboots.
     pub(crate) fn reset(&mut self, wipe: WipeScope) -> Result<(), String> {
         if self.shutdown.is_some() {
-            return Err("the machine shuts down".to_owned());
+            return Err("the machine is shutting down".to_owned());
         }
         self.shut_down(ShutdownKind::Reboot, "reset", GIVE_UP_GRACE);
         let wipes = self.state.devices(wipe);
@@ -125,14 +125,14 @@ impl Init {
         Ok(())
     }
 
-    /// Tells every program that subscribed.
+    /// Sends an event to all subscribers.
     pub(crate) fn broadcast(&mut self, event: &Event) {
         if let Some(control) = &mut self.control {
             control.broadcast(event);
         }
     }
 
-    /// Begins to shut the machine down; asking again changes nothing.
+    /// Starts shutting the machine down. Later calls have no effect.
     pub(crate) fn shut_down(&mut self, kind: ShutdownKind, reason: &str, grace: Duration) {
         if self.shutdown.is_some() {
             return;
@@ -152,7 +152,7 @@ impl Init {
         }
     }
 
-    /// Tells a shutdown that is under way what happened, and does what comes next.
+    /// Passes an event to the shutdown in progress, if any, and performs the resulting action.
     pub(crate) fn step_shutdown(&mut self, event: shutdown::Event) {
         let Some(shutdown) = &mut self.shutdown else { return };
         match shutdown.step(uptime(), event) {
@@ -168,20 +168,20 @@ impl Init {
         }
     }
 
-    /// Takes what the node says of itself.
+    /// Handles a status report from the node.
     pub(crate) fn hear_node(&mut self, report: NodeReport) {
         let health = report.health.clone();
         self.node.take_report(report);
         self.step_trial(boot_assessment::Event::Heard(health));
     }
 
-    /// Tells a version that is on trial what happened, and does what comes of it.
+    /// Passes an event to the boot assessment and acts on its verdict.
     pub(crate) fn step_trial(&mut self, event: boot_assessment::Event) {
         match self.boots.step(uptime(), event) {
             Some(Verdict::Bless) => {
                 match self.boots.bless() {
                     Ok(()) => say(&format!("version {} is blessed", self.release.version)),
-                    Err(error) => warn(&format!("the version cannot be blessed: {error}")),
+                    Err(error) => warn(&format!("cannot mark the running version as good: {error}")),
                 }
                 self.broadcast(&Event::Slots(self.boots.status().clone()));
             }
@@ -193,17 +193,17 @@ impl Init {
         }
     }
 
-    /// Boots another version, after the pods have ended.
+    /// Terminates the pods and reboots into another version.
     pub(crate) fn boot_slot(&mut self, version: OsVersion, grace: Duration) -> Result<(), String> {
         if self.shutdown.is_some() {
-            return Err("the machine shuts down".to_owned());
+            return Err("the machine is shutting down".to_owned());
         }
         self.boots.prefer(version, &mut self.modules.loader)?;
         self.shut_down(ShutdownKind::Reboot, &format!("upgrade to {version}"), grace);
         Ok(())
     }
 
-    /// Keeps the watchdog from resetting the machine, unless that is what is left to do.
+    /// Feeds the watchdog, unless a reset is the only remaining recovery.
     pub(crate) fn feed_watchdog(&mut self) {
         let now = uptime();
         let has_ended = self.shutdown.as_ref().is_some_and(|it| it.next_wake().is_none());
@@ -213,7 +213,7 @@ impl Init {
         }
     }
 
-    /// How long the node may be silent. On trial that is the trial's business, and while it ends, nobody's.
+    /// Timeout for the node's health reports. `None` during boot assessment, which has its own, and during shutdown.
     pub(crate) fn patience(&self) -> Option<Duration> {
         let may_be_ended = self.shutdown.is_none() && !self.boots.is_on_trial();
         may_be_ended.then(|| boot_assessment::SILENCE.saturating_mul(self.factor()))

@@ -1,10 +1,10 @@
-//! Podium onto a disk, on a machine that was started from a medium or the network and has it on none.
+//! OS installer, for a machine that booted from installer media or the network and has Podium on no disk.
 //!
 //! ```text
-//!  no disk has STATE ── drives are quiet ──► a disk is chosen ──► [`child`] writes it ──► STATE, with the config ──► reboot
+//!  no disk has STATE ── drives settle ──► select a disk ──► [`child`] writes it ──► create STATE, save config ──► reboot
 //! ```
 //!
-//! A machine that has Podium on a disk never installs, whatever its config says: a medium that is left in its drive does no harm.
+//! A machine with Podium on a disk never installs, regardless of its config, so installer media left in a drive are harmless.
 
 use std::io::Read as _;
 use std::process::{ChildStderr, Command, Stdio};
@@ -24,12 +24,13 @@ use crate::modules::ModuleLoader;
 
 pub(crate) mod child;
 
-/// Disks behind USB and RAID controllers come one after the other, and one that is still to come may be the better, or have Podium.
+/// Settle time for disks. Those behind USB and RAID controllers appear one by one, and a later one may be a better match or already have
+/// Podium.
 const QUIET: Duration = Duration::from_secs(3);
-/// The EFI system partition and the least STATE, with room for one image of a container.
+/// Minimum disk size: the EFI system partition, a minimal STATE and one container image.
 const BYTES_MIN: u64 = 1 << 30;
 
-/// How far the installation is.
+/// State of the installation.
 #[derive(Debug, Default)]
 pub(crate) enum Installer {
     #[default]
@@ -40,19 +41,19 @@ pub(crate) enum Installer {
         disk: String,
         complaints: Option<ChildStderr>,
     },
-    /// With why, until there are other drives.
+    /// Installation failed for this reason. Retried when the drives change.
     Refused(String),
 }
 
 impl Installer {
-    /// It begins when no drive has come for a while.
+    /// Schedules the installation for when no new drive has appeared for a while.
     pub(crate) fn want(&mut self, now: Duration) {
         if self.pid().is_none() {
             *self = Self::Due(now.saturating_add(QUIET));
         }
     }
 
-    /// When to come back with [`Installer::begin`].
+    /// Time at which to call [`Installer::begin`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self {
             Self::Due(at) => Some(*at),
@@ -60,7 +61,7 @@ impl Installer {
         }
     }
 
-    /// The child, while there is one.
+    /// PID of the installer process, if running.
     pub(crate) fn pid(&self) -> Option<u32> {
         match self {
             Self::Writing { pid, .. } => Some(*pid),
@@ -68,7 +69,7 @@ impl Installer {
         }
     }
 
-    /// Starts the child, or says why not.
+    /// Starts the installer process, or logs why it cannot.
     pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
         let started = plan(machine, modules).and_then(|(drive, source)| {
             say(&format!("installing to {drive}"));
@@ -81,7 +82,7 @@ impl Installer {
         *self = started.unwrap_or_else(Self::refused);
     }
 
-    /// The child has ended. The disk that has Podium now, if it has done its work.
+    /// Handles the installer's exit. Returns the target disk on success.
     pub(crate) fn exited(&mut self, succeeded: bool) -> Option<String> {
         let Self::Writing { disk, complaints, .. } = std::mem::take(self) else { return None };
         if succeeded {
@@ -100,13 +101,13 @@ impl Installer {
     }
 }
 
-/// The disk that would be taken, and the file or medium with the image. All that can be known before a disk is touched is looked at.
+/// Returns the target disk and the file or medium with the image. Runs every check that is possible without writing to a disk.
 pub(crate) fn plan(
     machine: &Machine,
     modules: &mut ModuleLoader,
 ) -> Result<(Drive, String), String> {
     let install = machine.install.as_ref().ok_or("the config has no machine.install")?;
-    // It may have Podium, and the config be that of a medium which was left in.
+    // The boot disk may already have Podium, and the config may come from installer media left in a drive.
     has_own_drive(modules)?;
     let drive = choose(&scan::drives(), install)?.clone();
     if let Some(bytes) = drive.sector_bytes().filter(|bytes| *bytes != SECTOR) {
@@ -125,7 +126,7 @@ pub(crate) fn plan(
     Ok((drive, medium.device.display().to_string()))
 }
 
-/// That the disk which the machine was started from is there, unless that was a medium or the network.
+/// Checks that the boot disk has appeared, unless the machine booted from installer media or the network.
 pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
     let from =
         firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
@@ -137,7 +138,8 @@ pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
     }
 }
 
-/// The smallest blank disk that is meant: the large ones are for data. One that is not blank only if that is said, and it alone is meant.
+/// Selects the smallest matching blank disk, leaving larger ones for data. A non-blank disk is selected only if wiping is enabled and it is
+/// the only match.
 fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, String> {
     let is_meant =
         |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.means(drive);
@@ -152,7 +154,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
     };
     match meant.as_slice() {
         [] => Err(format!(
-            "machine.install.disk means no disk of 1 GiB or more; the machine has {}",
+            "machine.install.disk matches no disk of 1 GiB or more; the machine has {}",
             list(drives.iter().collect())
         )),
         [(drive, _)] if install.wipe => Ok(drive),
@@ -164,7 +166,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
             Err(format!("{drive} holds data ({what}); `machine.install.wipe: true` destroys it"))
         }
         _ => Err(format!(
-            "machine.install.disk means several disks, and all hold data; name one of {}",
+            "machine.install.disk matches several disks, and all hold data; name one of {}",
             list(meant)
         )),
     }
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_destroyed_only_on_one_disk_that_is_named_and_only_if_that_is_said() {
+    fn installer_overwrites_data_only_with_wipe_and_unique_match() {
         let disks =
             [("a", 0, true), ("b", 8, false), ("c", 900, true), ("d", 9, true), ("e", 9, false)];
         assert_eq!(chosen(&disks, "*", false), Ok("d".into()));
@@ -197,8 +199,8 @@ mod tests {
         assert_eq!(chosen(&disks, "b", true), Ok("b".into()));
         for (path, wipe, said) in [
             ("b", false, "b (8.6 GB, hdd) holds data (XFS); `machine.install.wipe: true`"),
-            ("[be]", true, "machine.install.disk means several disks"),
-            ("a", true, "machine.install.disk means no disk of 1 GiB or more; the machine has a ("),
+            ("[be]", true, "machine.install.disk matches several disks"),
+            ("a", true, "machine.install.disk matches no disk of 1 GiB or more; the machine has a ("),
         ] {
             let refusal = chosen(&disks, path, wipe).expect_err(path);
             assert!(refusal.starts_with(said), "{refusal}");

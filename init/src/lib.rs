@@ -1,22 +1,22 @@
-//! PID 1's library: what other programs need to know about the machine they run on.
+//! Library of Podium's init (PID 1): machine-level types and protocols shared with other components.
 //!
-//! - [`config`]: the machine config, one YAML document, decoded strictly.
-//! - [`protocol`]: the control socket by which `node` asks PID 1 for status, config, reboot and power-off.
-//! - [`ca_discovery`]: how somebody who holds a cluster's token learns the cluster's authority.
-//! - [`ext4`]: file systems from templates, for STATE and for volumes.
-//! - [`device_mapper`]: its devices, for an encrypted STATE and for the gates of [`replicated_volumes`], the volumes that are on several machines.
-//! - [`hardware`]: the machine's network cards, disks and processor, as the kernel shows them.
-//! - [`maintenance`]: what is said to a machine that has no config, or cannot open its disk.
-//! - [`sealing`]: what the keys of an encrypted STATE are made of.
-//! - [`heap`]: how `node` keeps no more memory than it uses.
-//! - [`log_filter`]: how the kernel's command line says what `node` logs.
+//! - [`config`]: the strictly validated YAML machine config.
+//! - [`protocol`]: the control socket, through which `node` requests status, config, reboot and power-off.
+//! - [`ca_discovery`]: token-based discovery of the cluster CA.
+//! - [`ext4`]: file system creation from templates, for STATE and volumes.
+//! - [`device_mapper`]: devices for STATE encryption and for holding I/O on [`replicated_volumes`].
+//! - [`hardware`]: inventory of NICs, disks and CPU features.
+//! - [`maintenance`]: the protocol for machines that have no config or cannot unlock their disk.
+//! - [`sealing`]: key derivation for an encrypted STATE.
+//! - [`heap`]: allocator tuning for `node`.
+//! - [`log_filter`]: the log filter of `node`, set on the kernel command line.
 //! - [`native`]: machines that run in namespaces on a host's kernel.
-//! - [`os_image`]: what an image of the operating system says of itself, before it runs.
-//! - [`slots`]: the versions on a machine's EFI system partition, and how they are written so that one always boots.
-//! - [`flight_recorder`]: what a machine said in its last boots, and how each of them ended.
+//! - [`os_image`]: OS image metadata, readable without booting the image.
+//! - [`slots`]: crash-safe A/B boot slots on the EFI system partition.
+//! - [`flight_recorder`]: logs and shutdown causes of recent boots.
 //! - [`stderr`]: console output that never fails or blocks.
 //!
-//! The program itself (boot phases, disks, supervision) is in the binary, next to this library.
+//! Boot phases, disk handling and process supervision are in this crate's binary.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

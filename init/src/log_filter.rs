@@ -1,13 +1,12 @@
-//! What `node` logs: `podium.log=` on the kernel's command line, which PID 1 hands on in the node's environment.
+//! Log filter for `node`: the `podium.log=` kernel parameter, which PID 1 passes on in an environment variable.
 //!
-//! PID 1 does not read the value; the node adds it to its own filter and says on the console if it is none.
+//! PID 1 does not parse the value. The node adds it to its own filter and warns on the console if it is invalid.
 
-/// The word on the kernel's command line, in front of `=` and the value.
 pub const KERNEL_PARAMETER: &str = "podium.log";
-/// Where `node` finds the value.
+/// Environment variable that passes the filter to `node`.
 pub const ENVIRONMENT_VARIABLE: &str = "PODIUM_LOG";
 
-/// The value on a command line as in `/proc/cmdline`. Of several the last counts, as with the kernel's own parameters.
+/// Extracts the filter from a command line in `/proc/cmdline` format. The last occurrence wins, as for other kernel parameters.
 pub fn from_command_line(line: &str) -> Option<&str> {
     line.split_whitespace()
         .rev()
@@ -20,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_value_on_the_command_line_counts() {
+    fn last_log_parameter_wins() {
         let line =
             "quiet podium.log=debug rdinit=/init podium.log=info,podium_store=trace panic=10\n";
         assert_eq!(from_command_line(line), Some("info,podium_store=trace"));
@@ -31,7 +30,7 @@ mod tests {
     }
 
     #[test]
-    fn other_words_are_not_the_log_filter() {
+    fn similar_parameters_are_ignored() {
         assert_eq!(
             from_command_line("quiet podium.log podium.logs=debug log=debug x=podium.log=debug"),
             None

@@ -1,32 +1,30 @@
-//! PID 1 of a Podium machine, and its children.
+//! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One program, five roles. Started by the kernel as process 1 it boots, and then serves events until the machine shuts
-//! down. Started as `init net` it configures the network ([`network::child`]), as `init modules` it loads kernel modules
-//! ([`modules::child`]), as `init record` it writes down what is said ([`recorder_supervisor`]), and as `init install` it puts Podium on a disk
-//! ([`install::child`]).
+//! One binary has five roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
+//! ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record` saves logs ([`recorder_supervisor`]), and
+//! `init install` installs Podium to a disk ([`install::child`]).
 //!
-//! Process 1, from the top down; nothing uses what stands above it:
+//! Layers of PID 1. No module depends on one above it:
 //!
 //! ```text
-//!  event_loop      waits, and has each event handled: signals, devices, the network child's reports, requests
-//!  configure       a first config, or another one on trial
-//!  boot            the list of phases, and what each does
-//!  init            everything that PID 1 holds: one field for each part
-//!  ─ parts ─
-//!  active_config   the machine config in force         settings   kernel parameters, hostname, clock
-//!  disk · esp      STATE; the EFI system partition     devices    uevents, power buttons, watchdog, the firmware's variables
-//!  modules         kernel modules                      release    which image, kernel and boot this is
-//!  boots · trial   versions, and whether this one stays
-//!  node · network  the two children that are kept running, by a supervisor each
-//!  record          the flight recorder: a third one    alarm      what guards the boot until a watchdog does
-//!  install         from a medium to a disk             page       the machine at a glance, on screen and serial line
-//!  control_socket  connections of other programs       shutdown   what comes when the machine shuts down
-//!  hardware_wait   time blocked on drivers and disks
+//!  event_loop           dispatches signals, device events, network reports and requests
+//!  configure            applies an initial config or tries a new one
+//!  boot                 the boot phases
+//!  init                 top-level state, one field per component
+//!  ─ components ─
+//!  active_config        the active machine config        settings         sysctls, hostname, clock
+//!  disk · esp           STATE, EFI system partition      devices          uevents, power buttons, watchdog, UEFI variables
+//!  modules              kernel modules                   release          image, kernel and boot identity
+//!  boot_slots           installed OS versions            boot_assessment  whether to keep the running version
+//!  node_supervisor      supervises the node              network          supervises the network process
+//!  recorder_supervisor  supervises the flight recorder   boot_timeout     detects hangs before the watchdog is armed
+//!  install              installation to disk             console_screen   status on display and serial console
+//!  control_socket       connections of other processes   shutdown         the shutdown sequence
+//!  hardware_wait        time blocked on drivers and disks
 //! ```
 //!
-//! What process 1 must never do: panic (there is no unwrap, expect or index in this program), block on the network,
-//! parse what came from it, or wait for a program it does not supervise. A phase that fails is reported and passed by;
-//! the machine stays up with what works.
+//! PID 1 must never panic (this binary has no unwrap, expect or indexing), block on the network, parse network input, or wait for a process
+//! that it does not supervise. A failed boot phase is reported and skipped, and the machine keeps running with whatever works.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -65,7 +63,7 @@ use init::Init;
 use podium_init::{native, stderr};
 
 fn main() -> ExitCode {
-    // For the children; process 1 replaces the hook.
+    // Applies to the helper processes; PID 1 replaces the hook.
     stderr::abort_on_panic();
     let role = std::env::args().nth(1);
     match role.as_deref() {
@@ -77,14 +75,14 @@ fn main() -> ExitCode {
         Some(_) | None if std::process::id() == 1 => process_1(),
         Some(_) | None => {
             stderr::write_last_line(
-                "init is process 1 of a Podium machine; it is not started by hand",
+                "init is process 1 of a Podium machine and cannot be run manually",
             );
             ExitCode::from(2)
         }
     }
 }
 
-/// Process 1 must not return, so this does not.
+/// Entry point for PID 1, which must never return.
 fn process_1() -> ! {
     shutdown::reboot_on_panic();
     // Before the first child or thread starts: no exit may be missed, and threads inherit the mask.

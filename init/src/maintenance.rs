@@ -1,72 +1,70 @@
-//! What is said to a machine that cannot be a node yet: it has no config at all, or cannot open its STATE.
+//! Maintenance mode protocol, for a machine that cannot run as a node yet because it has no config or cannot unlock STATE.
 //!
-//! A session (`podium_peer::maintenance`) is one [`MaintenanceRequest`] and one [`MaintenanceResponse`], in postcard. Such a machine does what the first one says who
-//! comes; who comes knows it by the fingerprint on its console. The order of variants and fields is the format.
+//! A session (`podium_peer::maintenance`) is one postcard-encoded [`MaintenanceRequest`] and one [`MaintenanceResponse`]. The machine
+//! trusts the first client to connect; the client verifies the machine by the fingerprint on its console. Variant and field order is part
+//! of the wire format.
 
 use serde::{Deserialize, Serialize};
 
 use crate::hardware::{Drive, NetworkPort};
 
-/// What a machine that waits for a config calls to its network, so that a cluster which has booted it finds it.
+/// Announcement that an unconfigured machine sends on its network, so that the cluster that network-booted it can find it.
 pub const CALL: &[u8] = b"podium: a machine waits";
-/// On the kernel's command line: the URL that a machine without a config fetches one from.
+/// Kernel parameter with the URL from which an unconfigured machine fetches its config.
 pub const CONFIG_URL: &str = "podium.config";
-/// Where the image that it was sent is kept until it is installed.
+/// Path at which an uploaded image is stored until it is installed.
 pub const IMAGE: &str = "/run/podium/podium.efi";
-/// The largest frame: a config, and little more.
+/// Maximum frame size, enough for a config.
 pub const FRAME_BYTES: usize = 1 << 20;
 
-/// What is wanted of the machine.
+/// A request to a machine in maintenance mode.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceRequest {
     /// Answered by [`MaintenanceResponse::Description`].
     Describe,
-    /// So many bytes follow: the image that it runs, for its disk. Firmware keeps none of what it has loaded.
+    /// Uploads the running OS image for installation, because firmware keeps no copy of it. The image data follows the request.
     Image {
-        /// Their number.
+        /// Image size.
         bytes: u64,
     },
-    /// To run with this config, after it has installed itself if that says so.
+    /// Applies a config, installing to disk first if the config requests it.
     Config {
         /// YAML.
         text: String,
-        /// Only to say what it would do.
+        /// Only report what would happen.
         dry_run: bool,
     },
-    /// To open its STATE.
+    /// Unlocks STATE.
     Unlock {
-        /// What [`crate::sealing::recover`] has made of its challenge.
+        /// The secret that [`crate::sealing::recover`] derived from the machine's challenge.
         secret: [u8; 32],
     },
 }
 
-/// What the machine says.
+/// A response from a machine in maintenance mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceResponse {
-    /// What it is.
     Description(MachineDescription),
-    /// What it does now, or would.
+    /// Success, with a description of the action taken or planned.
     Done(String),
-    /// Why it does not.
+    /// The request was rejected for this reason.
     Refused(String),
-    /// It waits for no config: somebody has given it one.
+    /// The machine has already been configured.
     Taken,
 }
 
-/// A machine that waits.
+/// Description of a machine in maintenance mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineDescription {
-    /// What it calls itself.
     pub hostname: String,
-    /// Of the image that it runs.
+    /// Version of the running OS image.
     pub version: String,
-    /// Maker, model, processors and memory.
+    /// Vendor, model, CPUs and memory.
     pub hardware: String,
-    /// Its disks.
     pub drives: Vec<Drive>,
-    /// Its network cards.
+    /// NICs.
     pub ports: Vec<NetworkPort>,
-    /// If it waits for the key of its STATE, and not for a config: what that is made from.
+    /// The recovery challenge, if the machine is waiting for the STATE key rather than a config.
     pub challenge: Option<[u8; 32]>,
 }
 

@@ -1,4 +1,4 @@
-//! Kernel modules: by the modalias of a device, or by a list; loaded here, or by a child on another processor.
+//! Kernel module loading, by device modalias or by list, either in PID 1 or in parallel in a helper process.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -13,23 +13,23 @@ mod loader;
 use child::ModulesChild;
 pub(crate) use loader::{ModuleList, ModuleLoader};
 
-/// Loads modules, and has lists of them loaded while PID 1 does something else.
+/// Loads kernel modules directly, or in the background through a helper process.
 #[derive(Debug)]
 pub(crate) struct Modules {
-    /// Loads here and now, and knows what the child has loaded.
+    /// Synchronous loader, which also tracks the modules that the helper has loaded.
     pub(crate) loader: ModuleLoader,
     child: Option<ModulesChild>,
-    /// What the child could not load of the list that it has just finished.
+    /// Errors from the list that the helper has just finished.
     failed: Option<Vec<String>>,
 }
 
 impl Modules {
-    /// The modules of `folder`.
+    /// Opens the module directory `folder`.
     pub(crate) fn open(folder: &Path) -> Self {
         Self { loader: ModuleLoader::open(folder), child: None, failed: None }
     }
 
-    /// Loads one that a program asks for.
+    /// Loads a module at another process's request.
     pub(crate) fn load(&mut self, name: &str) -> Result<(), String> {
         if podium_init::native::is_native() {
             return match name {
@@ -46,7 +46,7 @@ impl Modules {
         self.loader.load(name).map_err(|error| chain(&error))
     }
 
-    /// Starts the child, and has it load a list.
+    /// Starts the helper and asks it to load a list.
     pub(crate) fn start_child(&mut self, list: ModuleList) -> io::Result<()> {
         let mut child = ModulesChild::spawn()?;
         child.request(list)?;
@@ -54,29 +54,27 @@ impl Modules {
         Ok(())
     }
 
-    /// Has the child load another list. False if there is no child that could.
+    /// Asks the helper to load another list. Returns false if no helper is running.
     pub(crate) fn request(&mut self, list: ModuleList) -> bool {
         self.child.take_if(|child| child.request(list).is_err());
         self.child.is_some()
     }
 
-    /// Waits until the child says something. True if there is nothing more to wait for: its list is finished, or there is no
-    /// child any more.
+    /// Waits for a report from the helper. Returns true once its list is finished or it has exited.
     pub(crate) fn receive(&mut self) -> bool {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let Some(child) = &mut self.child else { return true };
         match child.receive(&mut self.loader) {
             Ok(failed) => self.failed = failed,
             Err(error) => {
-                warn(&format!("the loader: {error}; its work is done here"));
+                warn(&format!("the module loader process failed: {error}; loading the remaining modules in PID 1"));
                 self.child = None;
             }
         }
         self.failed.is_some() || self.child.is_none()
     }
 
-    /// Waits until a list that the child was asked for is finished, or loads it here if there is no child. What could not be
-    /// loaded is returned.
+    /// Waits for the helper to finish a requested list, or loads the list directly if there is no helper. Returns the errors.
     pub(crate) fn finish(&mut self, list: ModuleList) -> Vec<String> {
         while self.failed.is_none() && !self.receive() {}
         self.failed.take().unwrap_or_else(|| {
@@ -84,12 +82,12 @@ impl Modules {
         })
     }
 
-    /// Lets the child end.
+    /// Closes the helper's pipes, which makes it exit.
     pub(crate) fn stop_child(&mut self) {
         self.child = None;
     }
 
-    /// Readable when [`Modules::receive`] has something to hear.
+    /// Becomes readable when [`Modules::receive`] has a report to read.
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.child.as_ref().map(ModulesChild::as_fd)
     }

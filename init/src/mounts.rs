@@ -1,4 +1,4 @@
-//! The tree that everything else stands on: a root that can be pivoted, and the kernel's file systems.
+//! Early mounts: a root that supports pivot_root, and the kernel's virtual file systems.
 
 use std::ffi::CStr;
 use std::fs;
@@ -6,26 +6,22 @@ use std::io;
 
 use rustix::mount::{MountFlags, mount, mount_bind, mount_change, mount_move, mount_remount};
 
-/// Why a mount is missing.
+/// Error setting up an early mount.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     /// The root could not be made a mount of its own.
     #[error("making the root pivotable: {step}")]
     Root {
-        /// Which step.
         step: &'static str,
-        /// Why.
         #[source]
         source: rustix::io::Errno,
     },
     /// A file system could not be mounted.
     #[error("mounting {kind} on {target}")]
     Mount {
-        /// Which file system.
+        /// File system type.
         kind: &'static str,
-        /// Where.
         target: &'static str,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -34,7 +30,7 @@ pub(crate) enum MountError {
     ReadOnly(#[source] rustix::io::Errno),
 }
 
-/// A kernel file system and where it belongs.
+/// A kernel file system and its mount point.
 struct Mount {
     kind: &'static str,
     target: &'static str,
@@ -42,10 +38,10 @@ struct Mount {
     options: &'static CStr,
 }
 
-/// Nothing on it is a program, a device, or may raise privileges.
+/// Flags for data-only mounts: no executables, devices or setuid.
 const DATA: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
-/// In order: later ones stand on earlier ones.
+/// In mount order: later entries are mounted inside earlier ones.
 const MOUNTS: &[Mount] = &[
     Mount { kind: "proc", target: "/proc", flags: DATA, options: c"" },
     Mount { kind: "sysfs", target: "/sys", flags: DATA, options: c"" },
@@ -74,20 +70,19 @@ const MOUNTS: &[Mount] = &[
         kind: "cgroup2",
         target: "/sys/fs/cgroup",
         flags: DATA,
-        // Without `favordynmods` each move of a process into a group waits for a grace period of RCU, longer than all else that a
-        // container or an exec probe takes. With it, fork and exit take a lock by its slower way.
+        // Without `favordynmods`, moving a process into a cgroup waits for an RCU grace period, which dominates the time to start a
+        // container or exec probe. The cost is that fork and exit take a lock's slow path.
         options: c"nsdelegate,memory_recursiveprot,favordynmods",
     },
 ];
 
-/// Controllers that pods are limited by; a kernel may lack some.
+/// cgroup controllers used for pod limits. A kernel may lack some.
 const CONTROLLERS: &[&str] = &["cpuset", "cpu", "io", "memory", "hugetlb", "pids", "misc"];
 
-/// Where the root is bound to, on the way to becoming a mount of its own.
+/// Temporary bind mount point, used to turn the root into a regular mount.
 const NEW_ROOT: &str = "/newroot";
 
-/// Makes the initramfs a mount like any other. The kernel's first mount cannot be left (pivot_root fails with EINVAL),
-/// and containers are entered by leaving the root behind.
+/// Turns the initramfs into a regular mount. Containers need pivot_root, which fails with EINVAL on the kernel's initial root.
 pub(crate) fn pivotable_root() -> Result<(), MountError> {
     let at = |step| move |source| MountError::Root { step, source };
     mount_bind("/", NEW_ROOT).map_err(at("binding it"))?;
@@ -97,13 +92,13 @@ pub(crate) fn pivotable_root() -> Result<(), MountError> {
     rustix::process::chdir("/").map_err(at("entering the root"))
 }
 
-/// Mounts everything that can be mounted; the first thing that cannot is the error, after all were tried.
+/// Tries to mount every kernel file system and returns the first error, if any.
 pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
     let mut first = None;
     let mut mounted = 0_usize;
     for entry in MOUNTS {
         let Mount { kind, target, flags, options } = entry;
-        // devtmpfs has no folders of its own for what is mounted inside it.
+        // Mount points inside devtmpfs do not exist yet.
         let _ = fs::create_dir_all(target);
         match mount(*kind, *target, *kind, *flags, Some(*options)) {
             Ok(()) => mounted = mounted.saturating_add(1),
@@ -113,7 +108,7 @@ pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
             }
         }
     }
-    // Containers decide about their own mounts; ours must reach them and theirs must not come back.
+    // Host mounts must propagate into containers but not back. Containers set the propagation of their own mounts.
     let _ = mount_change(
         "/",
         rustix::mount::MountPropagationFlags::REC | rustix::mount::MountPropagationFlags::SHARED,
@@ -121,7 +116,7 @@ pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
     first.map_or(Ok(mounted), Err)
 }
 
-/// Hands the controllers down, so that pods may be limited. Says which the kernel has.
+/// Enables the controllers for child cgroups, so that pod limits work. Returns those that the kernel supports.
 pub(crate) fn delegate_controllers() -> String {
     let mut delegated = Vec::new();
     for controller in CONTROLLERS {
@@ -132,7 +127,7 @@ pub(crate) fn delegate_controllers() -> String {
     delegated.join(" ")
 }
 
-/// Nothing in the root changes any more. Other mounts (`/dev`, `/run`, `/tmp`, `/var`) stay as they are.
+/// Remounts the root read-only. Other mounts (`/dev`, `/run`, `/tmp`, `/var`) are unaffected.
 pub(crate) fn read_only_root() -> Result<(), MountError> {
     mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, c"").map_err(MountError::ReadOnly)
 }

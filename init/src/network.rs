@@ -1,7 +1,7 @@
-//! The network child as PID 1 sees it: kept running, told what to do, and heard.
+//! Supervisor of the network process (the counterpart of systemd-networkd and timesyncd): starts it, configures it and reads its reports.
 //!
-//! The child is this program as `init net`, with few capabilities: it is the only part of init that reads what comes
-//! from the network. Both directions are frames of [`podium_init::protocol::frame`], over its stdin and stdout.
+//! The process is `init net`, with few capabilities, and is the only part of init that parses network input. It exchanges
+//! [`podium_init::protocol::frame`] frames with PID 1 over stdin and stdout.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -24,25 +24,25 @@ pub(crate) mod child;
 mod links;
 mod time;
 
-/// What the child is to do; told once, at its start.
+/// Configuration of the network process, sent once at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NetworkConfig {
-    /// DHCP or fixed addresses.
+    /// DHCP or static addresses.
     pub(crate) network: Network,
-    /// The name to tell DHCP servers.
+    /// Hostname to send to DHCP servers.
     pub(crate) hostname: Option<String>,
-    /// Time servers of the config; without any, those of DHCP are asked.
+    /// Configured NTP servers. If empty, those from DHCP are used.
     pub(crate) time_servers: Vec<String>,
     /// Makes DHCP transactions differ between machines.
     pub(crate) seed: u64,
-    /// The cluster's own networks: what a DHCP server says of them is not followed.
+    /// Pod and Service CIDRs. DHCP routes into them are ignored.
     pub(crate) cluster: Vec<Cidr>,
-    /// Whether the links have what another config said. A child that only follows one that died takes nothing away.
+    /// True if the links still have a previous config's settings, which must be cleared. False for a restart after a crash.
     pub(crate) is_another: bool,
 }
 
 impl NetworkConfig {
-    /// What the machine config says of the network; without one, DHCP.
+    /// Extracts the network settings from the machine config. Defaults to DHCP without one.
     fn of(config: Option<&MachineConfig>) -> Self {
         let machine = config.map(|config| config.machine.clone()).unwrap_or_default();
         let cluster = config.map(|it| vec![it.cluster.pod_cidr, it.cluster.service_cidr]);
@@ -56,7 +56,7 @@ impl NetworkConfig {
     }
 }
 
-/// The kernel's modules that these links are made by.
+/// Returns the kernel modules that these links need.
 pub(crate) fn modules_for(network: &Network) -> impl Iterator<Item = &'static str> {
     network.links.iter().filter_map(|link| match link.kind {
         LinkKind::Port(_) => None,
@@ -65,44 +65,43 @@ pub(crate) fn modules_for(network: &Network) -> impl Iterator<Item = &'static st
     })
 }
 
-/// What the child reports.
+/// A message from the network process to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Report {
     /// Links, addresses or name servers changed.
     Network {
-        /// All of it.
+        /// The complete network status.
         status: NetworkStatus,
-        /// A name that a DHCP server gave.
+        /// Hostname assigned by a DHCP server.
         hostname: Option<String>,
     },
     /// A time server answered.
     Time {
-        /// Which.
         server: IpAddr,
-        /// What is to be added to the wall clock.
+        /// Correction to add to the wall clock.
         offset_milliseconds: i64,
-        /// When it was asked, by the monotonic clock: a clock that has been set since then is not the one that was compared.
+        /// Monotonic time of the query. The offset is stale if the clock has been set since.
         asked_at: Duration,
     },
-    /// Something the operator should read.
+    /// A warning for the console.
     Warning(String),
 }
 
-/// Keeps the child running.
+/// Keeps the network process running.
 #[derive(Debug)]
 pub(crate) struct NetworkSupervisor {
-    /// What was reported last.
+    /// The most recently reported status.
     pub(crate) status: NetworkStatus,
     supervisor: Supervisor,
     child: Option<NetworkChild>,
-    /// What it is to do; nothing before it is wanted.
+    /// The desired configuration, or `None` before the first start.
     wanted: Option<NetworkConfig>,
     /// See [`NetworkConfig::is_another`].
     is_another: bool,
 }
 
 impl NetworkSupervisor {
-    /// A child that is not wanted yet.
+    /// Creates the supervisor without starting the process.
     pub(crate) fn new() -> Self {
         Self {
             status: NetworkStatus::default(),
@@ -113,7 +112,7 @@ impl NetworkSupervisor {
         }
     }
 
-    /// Starts the child, or another one if this config says something else: it has no memory worth keeping.
+    /// Starts the network process, or restarts it if the network config has changed. It has no state worth preserving.
     pub(crate) fn follow(&mut self, config: Option<&MachineConfig>, modules: &mut ModuleLoader) {
         let wanted = NetworkConfig::of(config);
         for failed in modules_for(&wanted.network).filter_map(|name| modules.load(name).err()) {
@@ -126,46 +125,45 @@ impl NetworkSupervisor {
                 if before.network.links != wanted.network.links {
                     (self.status, self.is_another) = (NetworkStatus::default(), true);
                 }
-                // It ends because it is told to: the next one need not wait.
+                // This exit is intentional, so skip the restart backoff.
                 self.step(Event::Serving);
                 self.child = None;
             }
         }
     }
 
-    /// Does not start the child again once it has ended.
+    /// Disables restarts.
     pub(crate) fn stop(&mut self) {
         self.step(Event::Stop);
     }
 
-    /// Its process is gone.
+    /// Handles the exit of the network process.
     pub(crate) fn exited(&mut self, pid: u32) {
         self.child = None;
         self.step(Event::Exited(pid));
     }
 
-    /// Starts the child again if that is due.
+    /// Restarts the process if its backoff has expired.
     pub(crate) fn tick(&mut self) {
         self.step(Event::Tick);
     }
 
-    /// What the child has reported since the last call.
+    /// Returns the reports received since the last call.
     pub(crate) fn reports(&mut self) -> Vec<Report> {
         let Some(child) = &mut self.child else { return Vec::new() };
         let (reports, open) = child.reports();
         if !open {
-            // It is about to end; the supervisor starts another.
+            // The process is about to exit, and the supervisor will restart it.
             self.child = None;
         }
         reports
     }
 
-    /// The process, while there is one.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.supervisor.pid()
     }
 
-    /// When to come back with [`NetworkSupervisor::tick`].
+    /// Time of the next required call to [`NetworkSupervisor::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         self.supervisor.next_wake()
     }
@@ -190,7 +188,7 @@ impl NetworkSupervisor {
     }
 }
 
-/// PID 1's end of the conversation.
+/// PID 1's pipes to the network process.
 #[derive(Debug)]
 struct NetworkChild {
     reports: File,
@@ -200,7 +198,7 @@ struct NetworkChild {
 }
 
 impl NetworkChild {
-    /// Starts the child; its process number comes along.
+    /// Starts the network process and returns its handle and PID.
     fn spawn(config: &NetworkConfig) -> io::Result<(Self, u32)> {
         let mut command = Command::new("/init");
         command.arg("net").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -215,7 +213,7 @@ impl NetworkChild {
         Ok((Self { reports, inbox: FrameBuffer::default(), _stdin: stdin.into() }, child.id()))
     }
 
-    /// What has been reported since the last call. After an error or the end of the pipe there is nothing more.
+    /// Returns new reports and whether the pipe is still usable, which it is not after an error or EOF.
     fn reports(&mut self) -> (Vec<Report>, bool) {
         use std::io::Read as _;
         let mut buffer = [0u8; 4096];

@@ -1,4 +1,4 @@
-//! The `node` program: started, started again when it ends, and what it says of itself.
+//! Supervisor of the `node` process: starts it, restarts it on exit, and tracks its status reports.
 
 use std::fs;
 use std::io;
@@ -14,17 +14,17 @@ use crate::console::{say, uptime, warn};
 use crate::hardware_wait;
 use crate::supervisor::{Event, Supervisor};
 
-/// The node is the last to go when memory is short, PID 1 apart.
+/// Makes the node the OOM killer's last choice, apart from PID 1.
 const OOM_SCORE: &str = "-997";
-/// How many files and connections the node may have open; the kernel's 1,024 are used up by as many clients. Pods get the same.
+/// File descriptor limit of the node, inherited by pods. The kernel's default of 1,024 is exhausted by that many clients.
 const DESCRIPTORS: u64 = 65_536;
 
-/// What the program is started as.
+/// Mode in which the node binary runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// A node of a cluster, and its way to registries.
+    /// A cluster node, with an optional registry proxy.
     Node(Option<Proxy>),
-    /// What waits for a config, or for the key of STATE.
+    /// Maintenance mode: waits for a config or the STATE key.
     Maintenance,
 }
 
@@ -37,12 +37,12 @@ pub(crate) struct NodeSupervisor {
     /// The uptime at its last health report, less the time blocked on hardware. After the first report it must keep reporting.
     heard: Option<Duration>,
     role: Role,
-    /// Whether its process is meant to end, for another.
+    /// True if the process was killed deliberately in order to restart it.
     is_replaced: bool,
 }
 
 impl NodeSupervisor {
-    /// A node that is not wanted yet.
+    /// Creates the supervisor without starting the node.
     pub(crate) fn new() -> Self {
         Self {
             supervisor: Supervisor::new(),
@@ -54,8 +54,7 @@ impl NodeSupervisor {
         }
     }
 
-    /// Starts the node, in place of one that runs as something else. Its process is the answer, if there is one; otherwise it will
-    /// be tried again.
+    /// Starts the node, replacing a process that has a different role. Returns its PID, or `None` if the start will be retried.
     pub(crate) fn start(&mut self, role: Role) -> Option<u32> {
         if role != self.role {
             self.replace(role);
@@ -64,10 +63,10 @@ impl NodeSupervisor {
         self.pid()
     }
 
-    /// Ends the process, so that another begins with what is true then. Pods do not notice.
+    /// Kills the node so that it restarts with the current role and config. Pods are unaffected.
     pub(crate) fn replace(&mut self, role: Role) {
         self.role = role;
-        // The next one need not wait.
+        // Skip the restart backoff.
         self.step(Event::Serving);
         self.is_replaced = self.kill();
     }
@@ -77,22 +76,22 @@ impl NodeSupervisor {
         pid.is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
     }
 
-    /// Whether its end was wanted.
+    /// Returns true if the process was killed deliberately.
     pub(crate) fn is_replaced(&self) -> bool {
         self.is_replaced
     }
 
-    /// What the cluster calls the machine, if the node has said so.
+    /// Returns the machine's name in the cluster, once the node has reported it.
     pub(crate) fn name(&self) -> Option<&str> {
         self.report.as_ref().map(|report| report.name.as_str())
     }
 
-    /// Does not start the node again once it has ended. Ending is its own business.
+    /// Disables restarts. Does not terminate the node.
     pub(crate) fn stop(&mut self) {
         self.step(Event::Stop);
     }
 
-    /// Its process is gone; `how` as in `exit code 1`.
+    /// Handles the node's exit. `how` is a description such as `exit code 1`.
     pub(crate) fn exited(&mut self, pid: u32, how: String) {
         self.last_exit = Some(how);
         self.report = None;
@@ -100,12 +99,12 @@ impl NodeSupervisor {
         self.step(Event::Exited(pid));
     }
 
-    /// Starts the node again if that is due.
+    /// Restarts the node if its backoff has expired.
     pub(crate) fn tick(&mut self) {
         self.step(Event::Tick);
     }
 
-    /// Takes what the node says of itself, and shows it on the console if it is news.
+    /// Stores a node report and prints it on the console if the status changed.
     pub(crate) fn take_report(&mut self, report: NodeReport) {
         let news = |it: &NodeReport| (it.ready, it.name.clone(), it.message.clone());
         if self.report.as_ref().map(news) != Some(news(&report)) {
@@ -121,27 +120,26 @@ impl NodeSupervisor {
         self.report = Some(report);
     }
 
-    /// Kills a node that has been silent for so long: it hangs. Its pods do not notice, and it is started again.
+    /// Kills a node that has not reported within the timeout, so that it is restarted. Pods are unaffected.
     pub(crate) fn end_silence(&mut self, now: Duration, patience: Duration) {
         let is_silent = self.hangs_at(patience).is_some_and(|at| now >= at);
         if is_silent && self.kill() {
-            warn(&format!("the node has said nothing for {} s and is ended", patience.as_secs()));
+            warn(&format!("the node has not reported for {} s; restarting it", patience.as_secs()));
             self.heard = None;
         }
     }
 
-    /// When silence of this length will mean that it hangs.
+    /// Returns the time at which the node counts as hung unless it reports again.
     pub(crate) fn hangs_at(&self, patience: Duration) -> Option<Duration> {
         self.heard
             .map(|heard| heard.saturating_add(hardware_wait::total()).saturating_add(patience))
     }
 
-    /// The process, while there is one.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.supervisor.pid()
     }
 
-    /// When to come back with [`NodeSupervisor::tick`].
+    /// Time of the next required call to [`NodeSupervisor::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         self.supervisor.next_wake()
     }
@@ -160,7 +158,7 @@ impl NodeSupervisor {
     }
 }
 
-/// The node's output goes to the console; its log is its own business.
+/// Starts the node with its output on the console. The node manages its own log.
 fn spawn(role: &Role) -> io::Result<u32> {
     let mut command = Command::new("/node");
     command
@@ -197,7 +195,7 @@ fn spawn(role: &Role) -> io::Result<u32> {
     // Without CAP_SYS_RESOURCE, the present hard limit is the best available.
     if let Err(error) = set(Some(DESCRIPTORS)).or_else(|_| set(getrlimit(Resource::Nofile).maximum))
     {
-        warn(&format!("the node may open few files only: {error}"));
+        warn(&format!("cannot raise the node's file descriptor limit: {error}"));
     }
     Ok(child.id())
 }

@@ -1,8 +1,8 @@
-//! What an image of the operating system says of itself, before it runs.
+//! OS image metadata: version, build ID and manifest, readable without booting the image.
 //!
-//! An image is a PE program (a unified kernel image). Its first section of ours, `.podium`, is a text of `key=value` lines, and lies
-//! in the first [`HEAD_BYTES`], so that whoever is offered an image can refuse it before the rest has come. The `image` crate
-//! writes it; hashing and signatures are their users' business.
+//! An image is a PE executable (a unified kernel image). Its first added section, `.podium`, holds `key=value` lines and lies within the
+//! first [`HEAD_BYTES`], so a receiver can reject an image before the transfer completes. The `image` crate writes the section; callers
+//! handle hashing and signatures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// How much of an image it takes to read its [`Manifest`].
+/// Number of leading bytes needed to read an image's [`Manifest`].
 pub const HEAD_BYTES: usize = 256 * 1024;
 /// The store's feature level; a test of the node keeps it equal to `podium_store::FeatureLevel::SUPPORTED`.
 pub const STORE_LEVEL: u32 = 3;
@@ -18,27 +18,24 @@ pub const STORE_LEVEL: u32 = 3;
 pub const SECTION: &str = ".podium";
 /// The file in which an image's root file system records its version and build ID.
 pub const RELEASE_FILE: &str = "/etc/podium-release";
-/// A longer version would make names in a slot's folder take more entries with a counter than without.
+/// With a longer version, a slot's file name would need more FAT directory entries with a boot counter than without.
 const VERSION_BYTES_MAX: usize = 10;
 
 const SECTION_HEADER_BYTES: usize = 40;
 
-/// `0.2.0`: compares as the boot manager compares. At most 10 characters.
+/// An OS version such as `0.2.0`, at most 10 characters long. Ordered as the boot manager orders versions.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct OsVersion {
-    /// The first number.
     pub major: u16,
-    /// The second.
     pub minor: u16,
-    /// The third.
     pub patch: u16,
 }
 
-/// A text that is no version.
+/// Error parsing an OS version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no version: three numbers as 0.2.0, at most {VERSION_BYTES_MAX} characters")]
+#[error("{0:?} is not a valid version: expected three numbers such as 0.2.0, in at most {VERSION_BYTES_MAX} characters")]
 pub struct BadVersion(String);
 
 impl fmt::Display for OsVersion {
@@ -57,7 +54,7 @@ impl FromStr for OsVersion {
             (Some(major), Some(minor), Some(patch)) => Self { major, minor, patch },
             _ => return Err(BadVersion(text.to_owned())),
         };
-        // One way to write each: no sign, no zeroes in front, and nothing behind.
+        // Accept only the canonical form: no sign, leading zeros or suffix.
         if text.len() > VERSION_BYTES_MAX || version.to_string() != text {
             return Err(BadVersion(text.to_owned()));
         }
@@ -110,39 +107,37 @@ impl fmt::Display for OsImageId {
     }
 }
 
-/// What an image says of itself: its section `.podium`.
+/// OS image manifest, stored in the `.podium` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// Its version.
     pub version: OsVersion,
     /// `None` in images of version 0.1.0.
     pub build: Option<BuildId>,
-    /// For which processor it is, as `amd64`.
+    /// CPU architecture, such as `amd64`.
     pub architecture: String,
-    /// The newest machine config that it reads: [`crate::config::LEVEL`].
+    /// Highest machine config level that the image supports: [`crate::config::LEVEL`].
     pub config: u32,
-    /// The highest feature level that it reads: [`STORE_LEVEL`].
+    /// Highest store feature level that the image supports: [`STORE_LEVEL`].
     pub store: u32,
-    /// Modules, and drivers that are built in.
+    /// Loadable and built-in kernel modules.
     pub drivers: BTreeSet<String>,
     /// SHA-256 of `.linux` and `.initrd`.
     pub contents: BTreeMap<String, [u8; 32]>,
 }
 
-/// Why bytes are no image of Podium.
+/// Reason why a file is not a valid Podium image.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotAnImage {
-    /// Another kind of file.
-    #[error("it is no program for UEFI")]
+    /// The file is not a PE executable.
+    #[error("it is not a UEFI executable")]
     Pe,
-    /// It ends too early.
-    #[error("it is cut off")]
+    #[error("it is truncated")]
     Truncated,
-    /// A program for UEFI, but another's.
-    #[error("it does not say that it is Podium")]
+    /// A UEFI executable without a Podium manifest.
+    #[error("it has no Podium manifest")]
     Foreign,
-    /// Its section makes no sense.
-    #[error("it says nothing that makes sense of its {0}")]
+    /// A manifest field is missing or invalid.
+    #[error("its manifest has a missing or invalid {0} field")]
     Field(&'static str),
 }
 
@@ -151,7 +146,7 @@ impl Manifest {
         OsImageId { version: self.version, build: self.build }
     }
 
-    /// The section's text.
+    /// Serializes the manifest.
     pub fn to_text(&self) -> String {
         let Self { version, build, architecture, config, store, drivers, contents } = self;
         let drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
@@ -166,11 +161,8 @@ impl Manifest {
         text
     }
 
-    /// Reads what an image says. `head`: the first [`HEAD_BYTES`] of it, or all if it has fewer. Unknown keys are passed over: a
-    /// newer image may have them.
-    ///
-    /// # Errors
-    /// [`NotAnImage`].
+    /// Parses the manifest from `head`, the first [`HEAD_BYTES`] of an image (or all of a shorter one). Ignores unknown keys, which a newer
+    /// image may have.
     pub fn read(head: &[u8]) -> Result<Self, NotAnImage> {
         let all = sections(head)?;
         let section =
@@ -209,30 +201,27 @@ impl Manifest {
     }
 }
 
-/// Where a section is in the file.
+/// Location of a PE section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// As `.linux`.
+    /// Section name, such as `.linux`.
     pub name: String,
-    /// In memory, from the image's beginning.
+    /// Virtual address relative to the image base.
     pub address: usize,
-    /// From the file's beginning.
+    /// File offset.
     pub offset: usize,
-    /// What the file holds of it.
+    /// Length of the section's data in the file.
     pub length: usize,
 }
 
 impl Section {
-    /// The section's bytes in a file, or in its head; nothing if they are not all there.
+    /// Returns the section's bytes from a file or a prefix of it, or `None` if they are incomplete.
     pub fn of<'a>(&self, file: &'a [u8]) -> Option<&'a [u8]> {
         slice(file, self.offset, self.length)
     }
 }
 
-/// The sections of an image, in their order; its head is enough (Microsoft's "PE Format").
-///
-/// # Errors
-/// [`NotAnImage::Pe`] and [`NotAnImage::Truncated`].
+/// Parses the PE section table, in order (Microsoft's "PE Format"). Needs only the start of the image.
 pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
     if !head.starts_with(b"MZ") {
         return Err(NotAnImage::Pe);
@@ -253,19 +242,19 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
             name: String::from_utf8_lossy(name).trim_end_matches('\0').to_owned(),
             address: number(at.saturating_add(12))?,
             offset: number(at.saturating_add(20))?,
-            // In memory it may be longer, and in the file it is filled up.
+            // The virtual size may exceed the data, and the raw size includes padding.
             length: number(at.saturating_add(8))?.min(number(at.saturating_add(16))?),
         });
     }
     Ok(found)
 }
 
-/// What a signature is of.
+/// Returns the message that an image signature covers.
 pub fn signed_line(sha256: &[u8; 32]) -> String {
     format!("podium os image sha256:{}", hex(sha256))
 }
 
-/// Bytes as pairs of digits.
+/// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -310,7 +299,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A file with one section and nothing else.
+    /// Builds a minimal PE file with one section.
     pub(crate) fn image(name: &[u8; 8], contents: &[u8]) -> Vec<u8> {
         let mut file = vec![0; 0x200];
         let mut put = |at: usize, value: &[u8]| {
@@ -330,7 +319,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn versions_compare_by_number_and_are_written_in_one_way() {
+    fn versions_compare_numerically_and_must_be_canonical() {
         let version = |text: &str| text.parse::<OsVersion>();
         assert!(version("0.10.0").expect("a version") > version("0.9.9").expect("a version"));
         assert_eq!(
@@ -353,7 +342,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_manifest_is_read_as_it_is_written_and_a_newer_one_too() {
+    fn manifest_round_trips_and_ignores_unknown_keys() {
         let text = manifest().to_text() + "future=1\n";
         let file = image(b".podium\0", text.as_bytes());
         assert_eq!(Manifest::read(&file), Ok(manifest()));
@@ -362,7 +351,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_no_image_says_why() {
+    fn invalid_image_is_rejected_with_reason() {
         assert_eq!(Manifest::read(b"#!/bin/sh"), Err(NotAnImage::Pe));
         assert_eq!(Manifest::read(b"MZ"), Err(NotAnImage::Truncated));
         assert_eq!(Manifest::read(&image(b".text\0\0\0", b"x")), Err(NotAnImage::Foreign));
@@ -372,7 +361,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_signed_names_the_digest() {
+    fn signed_message_contains_digest() {
         assert_eq!(signed_line(&[0xab; 32]), format!("podium os image sha256:{}", "ab".repeat(32)));
     }
 

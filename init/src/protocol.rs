@@ -1,16 +1,15 @@
-//! How the programs of a machine talk to PID 1, over the unix socket [`SOCKET`].
+//! Control protocol between a machine's processes and PID 1, over the Unix socket [`SOCKET`].
 //!
-//! A frame is a length (u32, little endian, of what follows), one byte [`VERSION`], and a postcard value: a
-//! [`Request`] towards PID 1, a [`Reply`] back, one for one and in order. After [`Request::Subscribe`] the connection
-//! carries [`Event`]s only, until either side closes it. The framing itself is in [`frame`], without I/O, so that an
-//! asynchronous program can use it; [`Client`] is the blocking form.
+//! A frame is the length of the remainder (u32, little endian), one [`VERSION`] byte and a postcard value. Each [`Request`] gets one
+//! [`Reply`], in order. After [`Request::Subscribe`], the connection carries only [`Event`]s until either side closes it. [`frame`]
+//! implements framing without I/O, for async callers; [`Client`] is the blocking client.
 //!
-//! The life of `node` in these words: it connects twice. On one connection it asks [`Request::GetStatus`] and
-//! [`Request::GetConfig`] and says by [`Request::ReportNode`] how it is, every ten seconds; on the other it subscribes. When
-//! [`Event::ShuttingDown`] arrives it stops the pods with their grace and exits; PID 1 waits for that exit, but never
-//! longer than the event's `grace`. A closed socket means nothing: PID 1 never dies before the machine does.
+//! `node` opens two connections. On the first it sends [`Request::GetStatus`], [`Request::GetConfig`] and, every ten seconds,
+//! [`Request::ReportNode`]. On the second it subscribes to events. On [`Event::ShuttingDown`] it terminates the pods gracefully and exits;
+//! PID 1 waits for that exit for at most the event's `grace`. A closed socket signals nothing, because PID 1 runs as long as the machine
+//! does.
 //!
-//! Both ends come from one OS image, so versions never differ in practice; the byte makes a mistake visible.
+//! Both ends come from the same OS image, so versions never differ in practice; the version byte only exposes bugs.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -26,280 +25,268 @@ pub mod frame;
 
 pub use client::{Client, ClientError, Events};
 
-/// Where PID 1 listens. Only root may connect.
+/// Path of PID 1's control socket. Only root may connect.
 pub const SOCKET: &str = "/run/podium/init.sock";
 /// The version of this protocol.
 pub const VERSION: u8 = 2;
 
-/// What a program may ask of PID 1.
+/// A request to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Answered by [`Reply::Status`].
     GetStatus,
     /// Answered by [`Reply::Config`].
     GetConfig,
-    /// Stop the pods, then the machine. Answered by [`Reply::Accepted`] before anything happens; asking again while
-    /// the machine already shuts down changes nothing.
+    /// Terminate the pods, then shut the machine down. [`Reply::Accepted`] is sent first. Has no effect during a shutdown.
     Shutdown {
-        /// What follows.
         kind: ShutdownKind,
-        /// Who or what wanted it, for the console.
+        /// Reason shown on the console.
         reason: String,
-        /// How long pods may take; PID 1 adds nothing to it.
+        /// Time allowed for pod termination. PID 1 adds no margin.
         grace: Duration,
     },
-    /// What `node` says about itself, every ten seconds; the newest report replaces the one before. Answered by
-    /// [`Reply::Accepted`].
+    /// Status report that `node` sends every ten seconds, replacing the previous one. Answered by [`Reply::Accepted`].
     ReportNode(NodeReport),
     /// Answered by [`Reply::Accepted`], then by events.
     Subscribe,
-    /// Boot the image of this version that is in the other slot, after the pods have ended. [`Reply::Refused`] if there is none.
+    /// Terminate the pods and reboot into this version in the other slot. Returns [`Reply::Refused`] if it is not there.
     BootSlot {
-        /// Which.
         version: OsVersion,
-        /// How long pods may take.
+        /// Time allowed for pod termination.
         grace: Duration,
     },
-    /// Answered by [`Reply::Text`]: the config in force, as it was written.
+    /// Answered by [`Reply::Text`] with the source text of the active config.
     GetConfigText,
-    /// Run with this config. A machine that has one tries it for `limit`, and goes back unless [`Request::KeepConfig`] comes; one
-    /// that has none takes it for good. Answered by [`Reply::Plan`] before anything happens.
+    /// Apply a config. A configured machine tries it for `limit` and rolls back unless [`Request::KeepConfig`] confirms it; an unconfigured
+    /// machine applies it permanently. [`Reply::Plan`] is sent first.
     Configure {
         /// YAML.
         text: String,
-        /// From when it is in force.
+        /// Confirmation timeout, counted from activation.
         limit: Duration,
-        /// Only say what would happen.
+        /// Only report what would change.
         dry_run: bool,
     },
-    /// The config that is tried stays.
+    /// Confirm the config in try mode.
     KeepConfig {
-        /// Which is meant.
+        /// Digest of the config to confirm.
         digest: String,
     },
-    /// Open STATE; see [`crate::sealing`].
+    /// Unlock STATE; see [`crate::sealing`].
     Unlock {
-        /// The disk's.
+        /// The disk's unlock secret.
         secret: [u8; 32],
-        /// Only say whether it is that.
+        /// Only verify the secret.
         dry_run: bool,
     },
     /// Stop the pods, wipe the disk, and reboot.
     Reset(WipeScope),
-    /// Load this module of the image, behind those that it needs. Answered by [`Reply::Accepted`] when the kernel has it.
+    /// Load a kernel module from the image, with its dependencies. [`Reply::Accepted`] is sent once it is loaded.
     LoadModule(String),
 }
 
-/// What a machine forgets.
+/// The data that a machine reset erases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WipeScope {
-    /// Who it is, its config, and all that pods have written.
+    /// The machine's identity, its config and all pod data.
     State,
-    /// That, and Podium: the disk is blank afterwards.
+    /// STATE and the OS itself, leaving the disk blank.
     All,
 }
 
-/// What a machine does with a config.
+/// The effect of applying a config.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigPlan {
-    /// What the config is called.
+    /// Digest that identifies the config.
     pub digest: String,
-    /// The fields that differ; or, of a first config, a sentence. Empty if nothing is done.
+    /// The changed fields or, for an initial config, a description of the action. Empty if nothing changes.
     pub changes: Vec<String>,
 }
 
-/// PID 1's answer to one request.
+/// PID 1's response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To [`Request::GetStatus`].
+    /// Response to [`Request::GetStatus`].
     Status(Box<Status>),
-    /// To [`Request::GetConfig`]: the config that the machine runs with, if there is one.
+    /// Response to [`Request::GetConfig`]: the active config, if any.
     Config(Option<Box<MachineConfig>>),
-    /// The request was taken.
     Accepted,
     /// The request was not understood or cannot be granted.
     Refused {
-        /// Why.
         reason: String,
     },
-    /// To [`Request::GetConfigText`].
+    /// Response to [`Request::GetConfigText`].
     Text(String),
-    /// To [`Request::Configure`].
+    /// Response to [`Request::Configure`].
     Plan(ConfigPlan),
 }
 
-/// What PID 1 tells its subscribers, unasked.
+/// A notification from PID 1 to its subscribers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// The machine shuts down: stop the pods within `grace`, then exit.
+    /// The machine is shutting down: terminate the pods within `grace`, then exit.
     ShuttingDown {
-        /// What follows.
         kind: ShutdownKind,
-        /// Who or what wanted it.
         reason: String,
-        /// From now until PID 1 goes on without waiting.
+        /// Time until PID 1 proceeds without waiting.
         grace: Duration,
     },
     /// Addresses, routes or name servers changed. Sent once after [`Request::Subscribe`] as well.
     Network(NetworkStatus),
     /// The clock was set from a time server.
     ClockSet(ClockStatus),
-    /// The slots, or what is known of them, changed. Sent once after [`Request::Subscribe`] as well.
+    /// The boot slot status changed. Also sent once after [`Request::Subscribe`].
     Slots(SlotsStatus),
-    /// Whether the config is on trial has changed. Sent once after [`Request::Subscribe`] as well.
+    /// The config's try mode status changed. Also sent once after [`Request::Subscribe`].
     Config(ConfigStatus),
 }
 
-/// What follows when a machine has shut down.
+/// Final action of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShutdownKind {
-    /// Start again through the firmware.
+    /// Reboot through the firmware.
     Reboot,
     /// Switch the power off.
     PowerOff,
 }
 
-/// What `node` says about itself, for the console and for [`Status`].
+/// Status report from `node`, for the console and [`Status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Whether the node serves: its Node object says Ready.
+    /// Whether the Node is Ready.
     pub ready: bool,
     /// The node's name in the cluster.
     pub name: String,
-    /// One line for the console: the address of the API, or who is missing.
+    /// One line for the console, such as the API address or the missing machines.
     pub message: String,
-    /// Whether the node does all that it is there for.
+    /// Health for boot assessment.
     pub health: Health,
-    /// `voter` or `worker`, once it is known; `maintenance` before there is a node.
+    /// `voter` or `worker` once known, or `maintenance` in maintenance mode.
     pub role: String,
     /// The voters that are not Ready.
     pub missing: Vec<String>,
 }
 
-/// How a node is, for the decision whether its version stays.
+/// Node health, used by boot assessment to decide whether to keep the OS version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
-    /// It has not looked yet.
+    /// No health check has run yet.
     #[default]
     Unknown,
-    /// It has caught up, its API and names answer, its data path is programmed, and its Node is Ready.
+    /// The node has caught up, its API and DNS respond, its data path is programmed, and its Node is Ready.
     Serving,
-    /// Something is missing; in words that follow "not blessed: ".
+    /// The node is unhealthy. The reason is shown after "not blessed: ".
     Lacking(String),
-    /// Something is missing that no version could help: it reaches members, and nobody leads any of them.
+    /// The node reaches other members but none has a leader, which no OS version could fix.
     Leaderless(String),
 }
 
-/// Everything that PID 1 knows about its machine.
+/// Machine status reported by PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The OS image's version.
     pub version: String,
     /// The kernel's release.
     pub kernel: String,
-    /// Random per boot.
+    /// The kernel's random boot ID.
     pub boot_id: String,
-    /// The name that the machine has now.
     pub hostname: String,
     /// Since the kernel started.
     pub uptime: Duration,
-    /// The boot trace, in order of their beginnings.
+    /// The boot trace, ordered by start time.
     pub phases: Vec<PhaseReport>,
-    /// Where the config came from, and what is wrong with it.
+    /// Source and validation errors of the machine config.
     pub config: ConfigStatus,
-    /// The disk partition that keeps what must survive.
+    /// Status of the persistent STATE partition.
     pub state: StateStatus,
     /// Links and addresses.
     pub network: NetworkStatus,
-    /// What the wall clock is worth.
+    /// Time synchronization status.
     pub clock: ClockStatus,
-    /// The `node` program.
+    /// Status of the `node` process.
     pub node: NodeStatus,
-    /// What the machine is shutting down for, if it is.
+    /// The shutdown in progress, if any.
     pub shutdown: Option<ShutdownKind>,
-    /// Its versions.
+    /// Status of the boot slots.
     pub slots: SlotsStatus,
-    /// How the boot before this one ended, in words.
+    /// Description of how the previous boot ended.
     pub ended: Option<String>,
 }
 
-/// The machine's slots.
+/// Status of the machine's A/B boot slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotsStatus {
-    /// The EFI system partition with the slot that runs, as `/dev/vda1`; none without UEFI.
+    /// The EFI system partition with the running slot, such as `/dev/vda1`. `None` without UEFI.
     pub partition: Option<PathBuf>,
-    /// Why there is none, or why it cannot be used, and what to do.
+    /// The reason the slots are missing or unusable, with a remedy.
     pub trouble: Option<String>,
-    /// Whether the version that runs is blessed.
+    /// Whether the running version is marked good.
     pub blessed: bool,
-    /// What is in the other slot.
+    /// The inactive slot, if any.
     pub other: Option<OtherSlot>,
 }
 
-/// The slot that does not run.
+/// The inactive boot slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherSlot {
-    /// The version in it.
     pub version: OsVersion,
-    /// Why it does not run although it was to, if it was: "tried 3 times; not blessed: the API does not answer".
+    /// The reason this version failed to boot, if it did. Example: "tried 3 times; not blessed: the API does not answer".
     pub failed: Option<String>,
 }
 
 /// One phase of the boot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseReport {
-    /// A short word, as `mounts`.
+    /// Short name, such as `mounts`.
     pub name: String,
-    /// When it began, since the kernel started.
+    /// Uptime at the start of the phase.
     pub began: Duration,
-    /// How long it took; until now, if it still runs.
+    /// Duration, or elapsed time if the phase is still running.
     pub took: Duration,
-    /// How it ended.
     pub outcome: PhaseOutcome,
-    /// What it did, in a few words.
+    /// Short summary of the result.
     pub detail: String,
 }
 
-/// How a phase of the boot ended.
+/// Outcome of a boot phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PhaseOutcome {
-    /// It has not ended.
     Running,
-    /// As it should.
+    /// The phase succeeded.
     Done,
-    /// Not as it should; the boot went on, and the detail says what is missing.
+    /// The phase failed and the boot continued. The report's detail describes the failure.
     Failed,
 }
 
-/// The machine config that is in force.
+/// Status of the active machine config.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigStatus {
-    /// Where the config in force came from; none if there is none.
+    /// Source of the active config, or `None` if there is no config.
     pub source: Option<ConfigSource>,
-    /// What is wrong with the newest config, if that is not the one in force.
+    /// Validation errors of the newest config, if it was not activated.
     pub problems: Vec<Problem>,
-    /// What the one in force is called: the beginning of its text's SHA-256.
+    /// Identifies the active config: a prefix of the SHA-256 of its text.
     pub digest: String,
-    /// Whether it will be undone unless it is confirmed.
+    /// True in try mode, in which the config is rolled back unless confirmed.
     pub on_trial: bool,
-    /// Why the last one that was tried is not in force.
+    /// The reason the last tried config was rolled back.
     pub undone: Option<String>,
 }
 
-/// Where a machine config can come from.
+/// Source of a machine config.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfigSource {
     /// The hypervisor's `opt/podium/config`.
     FwCfg,
     /// `/podium/config.yaml` on the EFI system partition.
     Esp,
-    /// The one that STATE keeps: the last that was good, or that was applied.
+    /// The copy stored on STATE: the last valid or applied config.
     LastGood,
-    /// `user-data` on a disk that is called `cidata`.
+    /// `user-data` on a disk labelled `cidata`.
     NoCloud,
     /// `config.yaml` on the installation medium.
     Medium,
-    /// From the network: a URL, a cloud's metadata service, or somebody who found the machine waiting.
+    /// The network: a URL, a cloud metadata service, or a client of maintenance mode.
     Maintenance,
 }
 
@@ -316,7 +303,7 @@ impl std::fmt::Display for ConfigSource {
     }
 }
 
-/// The partition STATE.
+/// Status of the STATE partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateStatus {
     /// Not decided yet.
@@ -324,49 +311,48 @@ pub enum StateStatus {
     Pending,
     /// Mounted on `/var`.
     Mounted {
-        /// The partition, as `/dev/vda2`.
+        /// Partition device, such as `/dev/vda2`.
         device: String,
         /// The partition's size.
         size_bytes: u64,
-        /// Whether this boot made the file system.
+        /// Whether this boot created the file system.
         made: bool,
-        /// Whether it is encrypted.
         encrypted: bool,
     },
-    /// It is encrypted, and waits for the administrator.
+    /// Encrypted, and waiting for the administrator to unlock it.
     Locked {
-        /// Why the TPM has not opened it.
+        /// The reason the TPM could not unlock the partition.
         reason: String,
-        /// What its secret is made from.
+        /// Challenge from which the recovery key derives the unlock secret.
         challenge: [u8; 32],
     },
-    /// There is none: the node is not started, because nothing it says could be kept.
+    /// STATE is unavailable. The node is not started, because it could not persist anything.
     Refused {
-        /// Why, naming the disks.
+        /// Explanation that names the disks.
         reason: String,
     },
 }
 
-/// The machine's links and where names and packets go.
+/// The machine's interfaces, gateways and DNS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkStatus {
     /// The Ethernet links that init configures, by name.
     pub links: Vec<LinkStatus>,
-    /// The default routers.
+    /// Default gateways.
     pub gateways: Vec<IpAddr>,
-    /// DNS servers of the network, to forward to.
+    /// Upstream DNS servers to forward to.
     pub nameservers: Vec<IpAddr>,
-    /// The domain that the network gave, if any.
+    /// DNS search domain from DHCP, if any.
     pub domain: Option<String>,
 }
 
 impl NetworkStatus {
-    /// The first of [`NetworkStatus::addresses`]: where the machine is to be reached.
+    /// Returns the machine's primary address, the first of [`NetworkStatus::addresses`].
     pub fn address(&self) -> Option<IpAddr> {
         self.addresses().first().copied()
     }
 
-    /// The addresses that mean something beyond one cable (RFC 3927, RFC 4291): those of IPv4 first, and else in the links' order.
+    /// Returns all addresses except loopback and link-local ones (RFC 3927, RFC 4291): IPv4 first, otherwise in link order.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let all = self.links.iter().flat_map(|link| &link.addresses).map(|cidr| cidr.address);
         let is_local = |address: &IpAddr| match address {
@@ -380,10 +366,10 @@ impl NetworkStatus {
     }
 }
 
-/// One link.
+/// Status of a network interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkStatus {
-    /// As `eth0`.
+    /// Interface name, such as `eth0`.
     pub name: String,
     /// The hardware address.
     pub mac: [u8; 6],
@@ -393,45 +379,41 @@ pub struct LinkStatus {
     pub carrier: bool,
     /// Addresses on the link.
     pub addresses: Vec<Cidr>,
-    /// What the DHCP client does there, in a few words; empty for fixed addresses.
+    /// Summary of the DHCP client's state. Empty for static addresses.
     pub lease: String,
 }
 
-/// What the wall clock is worth.
+/// Time synchronization status of the wall clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockStatus {
-    /// Where the time came from.
     pub source: ClockSource,
-    /// How far the clock was off when it was last set from a time server, in milliseconds; positive means it was slow. 0 if it
-    /// was right.
+    /// Size of the last correction from a time server, in milliseconds. Positive if the clock was behind; 0 if it was accurate.
     pub stepped_milliseconds: i64,
 }
 
-/// Where the wall clock's time came from.
+/// Source of the wall clock's time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClockSource {
-    /// The machine's battery-backed clock, later than the image's build.
+    /// The hardware clock (RTC), which was later than the image's build time.
     #[default]
     Hardware,
-    /// The clock was earlier than the image's build, so it was set to that.
+    /// The image's build time, because the clock was earlier than that.
     BuildTime,
     /// A time server.
     Sntp {
-        /// Its address.
         server: IpAddr,
     },
 }
 
-/// The supervised `node` program.
+/// Status of the supervised `node` process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its process, while it runs.
+    /// `None` while the process is not running.
     pub pid: Option<u32>,
-    /// How often it was started again.
     pub restarts: u32,
-    /// How it ended last, as `exit code 1` or `signal 9`.
+    /// Last exit status, such as `exit code 1` or `signal 9`.
     pub last_exit: Option<String>,
-    /// What it last said about itself.
+    /// The node's latest status report.
     pub report: Option<NodeReport>,
 }
 

@@ -1,8 +1,9 @@
-//! The flight recorder in this program: PID 1 finds out how the boot before this one ended, and a child writes this one down.
+//! Flight recorder process and its supervisor. PID 1 determines how the previous boot ended (using pstore), and a child process records the
+//! current boot.
 //!
-//! The child is this program as `init record`. It reads the kernel's log, in which PID 1 and the node speak too, and appends it to
-//! STATE; see [`podium_init::flight_recorder`]. It has the capability to read that log, and the one to use the room that is reserved on a
-//! full STATE, and no other. What it cannot write is lost: to say so would be one more line to write.
+//! The child, `init record`, reads the kernel log, to which PID 1 and the node also write, and appends it to STATE; see
+//! [`podium_init::flight_recorder`]. It keeps only the capabilities to read that log and to use the reserved blocks of a full STATE. Write
+//! errors are not logged, because that would produce more lines to write.
 
 use std::fs;
 use std::io;
@@ -20,42 +21,41 @@ use crate::init::Init;
 use crate::release::Release;
 use crate::supervisor::{Event, Supervisor};
 
-/// Where the kernel shows what firmware has kept of its panics.
+/// Mount point of pstore, which exposes the panic logs saved in firmware.
 const PSTORE: &str = "/sys/fs/pstore";
 
-/// Keeps the child running.
+/// Keeps the recorder process running.
 #[derive(Debug)]
 pub(crate) struct RecorderSupervisor {
     supervisor: Supervisor,
 }
 
 impl RecorderSupervisor {
-    /// A child that is not wanted yet.
+    /// Creates the supervisor without starting the process.
     pub(crate) fn new() -> Self {
         Self { supervisor: Supervisor::new() }
     }
 
-    /// Does not start the child again once it has ended.
+    /// Disables restarts.
     pub(crate) fn stop(&mut self) {
         self.step(Event::Stop);
     }
 
-    /// Its process is gone.
+    /// Handles the exit of the recorder process.
     pub(crate) fn exited(&mut self, pid: u32) {
         self.step(Event::Exited(pid));
     }
 
-    /// Starts the child again if that is due.
+    /// Restarts the process if its backoff has expired.
     pub(crate) fn tick(&mut self) {
         self.step(Event::Tick);
     }
 
-    /// The process, while there is one.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.supervisor.pid()
     }
 
-    /// When to come back with [`RecorderSupervisor::tick`].
+    /// Time of the next required call to [`RecorderSupervisor::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         self.supervisor.next_wake()
     }
@@ -69,27 +69,27 @@ impl RecorderSupervisor {
     }
 }
 
-/// The phase of the boot: takes what is known of the boot before this one, and starts the child.
+/// Boot phase: collects evidence about the previous boot and starts the recorder process.
 pub(crate) fn start(init: &mut Init) -> Result<String, String> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     if !init.state.is_mounted() {
-        return Err("without STATE nothing that is said can be kept".to_owned());
+        return Err("cannot store logs without STATE".to_owned());
     }
     if init.recorder.pid().is_some() {
-        return Ok("goes on".to_owned());
+        return Ok("already running".to_owned());
     }
     let root = Path::new(FOLDER);
     let was_reset = init.devices.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_reset);
     let found = move_last_words(|words| flight_recorder::note_found(root, words, was_reset));
     init.ended = flight_recorder::boots(root).first().map(RecordedBoot::cause);
-    // The child goes on with it. So there is a place for the end even if the child never comes to anything.
+    // Create the boot's directory here, so that a shutdown reason can be stored even if the child never runs.
     Writer::begin(root, &about(&init.release), BOOTS).map_err(|error| error.to_string())?;
     init.recorder.step(Event::Start);
     if let Some(build) = init.release.build {
         flight_recorder::note_build(root, build)
             .map_err(|error| format!("cannot record the build ID: {error}"))?;
     }
-    found.map_err(|error| format!("a panic's last words are not kept: {error}"))?;
+    found.map_err(|error| format!("cannot save the kernel panic log: {error}"))?;
     Ok(match &init.ended {
         Some(ended) => format!("the boot before: {ended}"),
         None => "the first boot".to_owned(),
@@ -106,10 +106,10 @@ fn about(release: &Release) -> BootInfo {
     }
 }
 
-/// Hands on what firmware has kept of panics, and deletes it there when that is done: there is little room.
+/// Passes the pstore panic logs to `keep`, and deletes them on success because firmware storage is scarce.
 fn move_last_words(keep: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    // Not every machine has such a place.
+    // Not every machine supports pstore.
     let is_mounted = mount("pstore", PSTORE, "pstore", flags, None).is_ok();
     let (files, dumps) = read_dumps(Path::new(PSTORE));
     let kept = keep(&in_order(dumps));
@@ -124,11 +124,11 @@ fn move_last_words(keep: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> 
     kept
 }
 
-/// A piece of the kernel's log. A panic is kept in several, the last one first, each with a line in front: `Panic#2 Part1`.
+/// One part of a kernel log dump. A panic is stored in several parts, newest first, each with a header such as `Panic#2 Part1`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PstoreDump {
     written: SystemTime,
-    /// Of its boot.
+    /// Sequence number of the dump within its boot.
     number: u32,
     part: u32,
     text: String,
@@ -158,19 +158,19 @@ fn read_dumps(folder: &Path) -> (Vec<PathBuf>, Vec<PstoreDump>) {
     ours.filter_map(read).unzip()
 }
 
-/// All of it as it was said.
+/// Concatenates the dumps in chronological order.
 fn in_order(mut dumps: Vec<PstoreDump>) -> String {
     dumps.sort_unstable();
     let panics = dumps.chunk_by(|_, next| next.part > 1);
     panics.flat_map(|parts| parts.iter().rev()).map(|dump| dump.text.as_str()).collect()
 }
 
-/// The child's own story: it ends with the machine.
+/// Entry point of the recorder process, which runs until shutdown.
 pub(crate) fn run() -> ExitCode {
     let kept = CapabilitySet::SYSLOG | CapabilitySet::SYS_RESOURCE;
     let recorded = crate::spawn::keep_capabilities(kept).and_then(|()| record());
     if let Err(error) = recorded {
-        podium_init::stderr::write_last_line(&format!("the recorder ends: {error}"));
+        podium_init::stderr::write_last_line(&format!("the flight recorder failed: {error}"));
     }
     ExitCode::FAILURE
 }
@@ -182,7 +182,7 @@ fn record() -> io::Result<()> {
     loop {
         let line = log.line()?;
         if kept.is_none_or(|kept| line.at > kept) {
-            // There may be room for the next one.
+            // Ignore the error: space may be available for the next line.
             let _ = writer.line(&line);
         }
     }
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_panics_are_put_together_as_they_were_said() {
+    fn pstore_parts_are_joined_in_chronological_order() {
         let dump = |seconds: u64, text: &str| {
             PstoreDump::new(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds), text.to_owned())
         };

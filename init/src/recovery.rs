@@ -1,49 +1,49 @@
-//! What a node tells an administrator when nobody leads the cluster, and what it may be told then.
+//! Quorum loss recovery API (compare etcd's disaster recovery), for administrators of a cluster without a leader.
 //!
-//! `GET` on [`PATH`] gives a [`QuorumReport`]. `POST` with [`LOST_PARAMETER`] has the node go on without the machines that it names. Neither
-//! needs a leader.
+//! `GET` on [`PATH`] returns a [`QuorumReport`]. `POST` with [`LOST_PARAMETER`] makes the node continue without the listed machines.
+//! Neither needs a leader.
 
 use serde::{Deserialize, Serialize};
 
-/// Only administrators may use it.
+/// Recovery endpoint, restricted to administrators.
 pub const PATH: &str = "/podium/v1/recovery";
-/// The query parameter with the names of the machines that are lost, separated by commas: all voters that do not answer.
+/// Query parameter with the comma-separated names of the lost machines, which must be all unreachable voters.
 pub const LOST_PARAMETER: &str = "lost";
 
-/// How a voter finds the others.
+/// One voter's view of the quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct QuorumReport {
-    /// Who says so.
+    /// Name of the reporting node.
     pub node: String,
-    /// Who leads, if anybody does.
+    /// The current leader, if any.
     pub leader: Option<String>,
-    /// Since when nobody does, as `2026-11-21T10:34:26Z`.
+    /// Time since which there has been no leader, such as `2026-11-21T10:34:26Z`.
     pub since: Option<String>,
-    /// The voters that are there, this one among them.
+    /// Reachable voters, including this one.
     pub here: Vec<String>,
-    /// Those that do not answer.
+    /// Unreachable voters.
     pub missing: Vec<String>,
-    /// Whoever of those that are there has the latest state, if it is not this one.
+    /// The reachable voter with the newest state, if it is not this one.
     pub ahead: Option<String>,
-    /// The last revision that this one has.
+    /// This voter's latest store revision.
     pub revision: u64,
 }
 
 impl QuorumReport {
-    /// Why this machine must not go on without those that do not answer; nothing if it may.
+    /// Returns the reason this machine must not continue without the unreachable voters, or `None` if it may.
     pub fn obstacle(&self) -> Option<String> {
         let Self { node, leader, since, here, missing, ahead, .. } = self;
         if let Some(leader) = leader {
             return Some(format!("{leader} leads the cluster: there is nothing to recover"));
         }
         if since.is_none() {
-            return Some(format!("{node} has yet to find out whether anybody leads; ask again"));
+            return Some(format!("{node} has not yet determined whether any voter leads the cluster; try again"));
         }
         if here.len() > missing.len() {
             let here = here.join(", ");
             return Some(format!(
-                "{here} are there and can elect a leader; their consoles say what they wait for"
+                "{here} are reachable and can elect a leader; check their consoles to see what they are waiting for"
             ));
         }
         ahead.as_ref().map(|ahead| {
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_goes_on_while_the_cluster_can_or_another_has_more() {
+    fn recovery_is_blocked_by_quorum_or_newer_voter() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let lost = QuorumReport {
             node: "n1".to_owned(),
@@ -73,10 +73,10 @@ mod tests {
             survey.obstacle().unwrap_or_default()
         };
         assert!(but(|it| it.leader = Some("n2".to_owned())).starts_with("n2 leads"));
-        assert!(but(|it| it.since = None).contains("ask again"));
-        assert!(but(|it| it.here.push(it.missing.remove(0))).starts_with("n1, n2 are there"));
+        assert!(but(|it| it.since = None).contains("try again"));
+        assert!(but(|it| it.here.push(it.missing.remove(0))).starts_with("n1, n2 are reachable"));
         assert!(but(|it| it.ahead = Some("n3".to_owned())).starts_with("n3 has a later state"));
-        // Half of four is no majority.
+        // Two of four is not a majority.
         assert_eq!(but(|it| it.here.push("n4".to_owned())), "");
     }
 

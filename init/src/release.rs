@@ -1,26 +1,26 @@
-//! Which image and kernel the machine runs, and which of its boots this is.
+//! Identity of the running OS image, kernel and boot.
 
 use std::fs;
 use std::time::Duration;
 
 use podium_init::os_image::{BuildId, RELEASE_FILE};
 
-/// Empty until it is read, which needs `/proc`.
+/// Release information. Empty until it is read, which requires `/proc`.
 #[derive(Debug, Default)]
 pub(crate) struct Release {
     /// The image's version.
     pub(crate) version: String,
     pub(crate) build: Option<BuildId>,
-    /// When the image was built, since 1970.
+    /// Image build time, since the Unix epoch.
     pub(crate) built: Duration,
     /// The kernel's release.
     pub(crate) kernel: String,
-    /// Random per boot.
+    /// The kernel's random boot ID.
     pub(crate) boot_id: String,
 }
 
 impl Release {
-    /// Reads what the image and the kernel say of themselves; what is missing stays empty.
+    /// Reads the image and kernel metadata. Missing values are left empty.
     pub(crate) fn read() -> Self {
         let release = fs::read_to_string(RELEASE_FILE).unwrap_or_default();
         let field = |name: &str| {

@@ -1,23 +1,20 @@
-//! What mirrored volumes are called in the kernel, and how they end. `podium_disks::replicated` makes them; PID 1 must be able to end them
-//! when the node has not.
+//! Kernel object names and teardown helpers for replicated volumes. `podium_disks::replicated` creates these objects; PID 1 must be able to
+//! remove them if the node has not.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// How the names of their gates begin: devices of the device mapper.
+/// Name prefix of the dm-multipath devices that hold I/O.
 pub const GATE: &str = "podium-gate-";
-/// And those of their arrays, in `/dev` and `/sys/block`.
+/// Name prefix of the MD RAID arrays, in `/dev` and `/sys/block`.
 pub const ARRAY: &str = "md_podium-";
-/// And those of their offers: NVMe Qualified Names.
+/// Prefix of the NVMe Qualified Names of exported replicas.
 pub const OFFER: &str = "nqn.2026-12.dev.podium:";
 /// The kernel's NVMe target, in configfs.
 pub const TARGET: &str = "/sys/kernel/config/nvmet";
 
-/// Closes the connections to an offer, and returns when its last write has ended. What is gone of it is no error.
-///
-/// # Errors
-/// The kernel's.
+/// Closes the connections to an exported replica and waits for its last write. Ignores parts that are already removed.
 pub fn shut_offer(name: &str) -> io::Result<()> {
     let unless_gone = |done: io::Result<()>| match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -30,12 +27,12 @@ pub fn shut_offer(name: &str) -> io::Result<()> {
     unless_gone(switch.and_then(|mut it| io::Write::write_all(&mut it, b"0")))
 }
 
-/// The folder of an offer's one device.
+/// Returns the configfs directory of an export's only NVMe namespace.
 pub fn namespace(offer: &str) -> PathBuf {
     Path::new(TARGET).join("subsystems").join(offer).join("namespaces/1")
 }
 
-/// The names in a folder that begin so; none if it cannot be read.
+/// Lists the directory entries with the given prefix. Returns nothing if the directory is unreadable.
 pub fn named(folder: &Path, beginning: &str) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());

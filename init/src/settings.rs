@@ -1,6 +1,6 @@
-//! What PID 1 sets in the running kernel: its parameters, the hostname and the clock.
+//! Runtime kernel settings managed by PID 1: sysctls, hostname and clock.
 //!
-//! Nothing here knows the boot: each setting may be made at any time, again and again, and holds at once.
+//! They are independent of the boot sequence: each can be applied at any time, repeatedly, and takes effect immediately.
 
 pub(crate) mod clock;
 pub(crate) mod sysctl;
@@ -11,19 +11,18 @@ use std::time::Duration;
 use podium_init::hardware;
 use podium_init::protocol::ClockStatus;
 
-/// The settings that change while the machine runs, as they are now.
+/// Current values of the settings that can change at runtime.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) hostname: String,
     pub(crate) clock: ClockStatus,
-    /// When a time server's answer last moved it, by the monotonic clock.
+    /// Monotonic time of the last clock step from a time server.
     pub(crate) clock_set_at: Duration,
-    /// The kernel parameters of the config.
+    /// sysctls set by the machine config.
     pub(crate) tuning: sysctl::SysctlOverrides,
 }
 
 impl Settings {
-    /// Before anything was set.
     pub(crate) fn new() -> Self {
         Self {
             hostname: "podium".to_owned(),
@@ -33,7 +32,6 @@ impl Settings {
         }
     }
 
-    /// Names the machine.
     pub(crate) fn set_hostname(&mut self, name: &str) -> io::Result<()> {
         rustix::system::sethostname(name.as_bytes())?;
         self.hostname = name.to_owned();
@@ -41,7 +39,7 @@ impl Settings {
     }
 }
 
-/// From the hardware address of the first Ethernet link: the same at every boot, and different for each machine.
+/// Derives a stable, unique hostname from the MAC address of the first NIC.
 pub(crate) fn default_hostname() -> String {
     let first = hardware::ports().into_iter().next();
     first

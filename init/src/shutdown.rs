@@ -1,11 +1,12 @@
-//! How the machine shuts down: a pure state machine that says what comes when, and the system calls that do it.
+//! Graceful machine shutdown: a pure state machine for the sequence, and the system calls that perform it.
 //!
 //! ```text
-//!  Draining ── node gone, or its grace over ──► Terminating ── all gone, or time over ──► Killing ──► Done
+//!  Draining ── node exited or grace expired ──► Terminating ── all exited or timeout ──► Killing ──► Done
 //! ```
 //!
-//! In Draining the node stops its pods with their grace; Terminating asks all other processes to end; Killing does not
-//! ask. Then the gates of mirrored volumes are released, the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
+//! In Draining the node terminates its pods gracefully. Terminating sends SIGTERM to all other processes, and Killing sends SIGKILL. PID 1
+//! then releases held I/O on replicated volumes, records the reason in the flight recorder, unmounts and syncs the file systems, and
+//! reboots or powers off.
 
 mod file_systems;
 mod replicated_volumes;
@@ -23,30 +24,30 @@ use rustix::system::{RebootCommand, reboot};
 use crate::console::{say, warn};
 use crate::disk::partition_table;
 
-/// For processes that are nobody's pod any more, to write what they hold.
+/// Time for the remaining non-pod processes to flush their data after SIGTERM.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A killed process that is not gone by then is stuck in the kernel.
+/// A process that survives SIGKILL this long is stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What happened.
+/// Input to the shutdown state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The node program ended, or there is none that could drain.
+    /// The node has exited, or there is no node to drain.
     NodeGone,
     /// No process is left but PID 1.
     NothingLeft,
-    /// Time went by.
+    /// A timer fired.
     Tick,
 }
 
-/// What to do.
+/// Action requested by the shutdown state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// SIGTERM to every process.
     Terminate,
     /// SIGKILL to every process.
     Kill,
-    /// Unmount and end.
+    /// Unmount, then reboot or power off.
     Finish,
 }
 
@@ -58,14 +59,12 @@ enum Stage {
     Done,
 }
 
-/// A shutdown under way.
+/// A shutdown in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Shutdown {
-    /// What comes after.
     pub(crate) kind: ShutdownKind,
-    /// Who or what wanted it.
     reason: String,
-    /// What is made blank at the end, in order.
+    /// Devices to wipe at the end, in order.
     pub(crate) wipes: Vec<PathBuf>,
     stage: Stage,
 }
@@ -81,7 +80,7 @@ impl Shutdown {
         }
     }
 
-    /// How this boot ends, for the next one.
+    /// Returns the shutdown reason to record for the next boot.
     fn end(&self) -> String {
         match self.kind {
             ShutdownKind::Reboot => self.reason.clone(),
@@ -89,7 +88,7 @@ impl Shutdown {
         }
     }
 
-    /// When to come back with [`Event::Tick`].
+    /// Time of the next [`Event::Tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self.stage {
             Stage::Draining { until } | Stage::Terminating { until } | Stage::Killing { until } => {
@@ -99,7 +98,7 @@ impl Shutdown {
         }
     }
 
-    /// Takes one event.
+    /// Handles one event.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Action> {
         match (self.stage, event) {
             (Stage::Draining { until }, Event::Tick) if now < until => None,
@@ -132,7 +131,7 @@ pub(crate) fn signal_all(signal: Signal) {
     let _ = kill(Pid::from_raw(-1), signal);
 }
 
-/// Notes why, unmounts what can be, writes buffers, and ends the machine. Does not return unless the kernel refuses.
+/// Records the reason, unmounts and syncs file systems, and reboots or powers off. Returns only if reboot(2) fails.
 pub(crate) fn finish(shutdown: &Shutdown) {
     replicated_volumes::release_gates();
     note(&shutdown.end());
@@ -143,7 +142,7 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     for device in &shutdown.wipes {
         match partition_table::blank(device) {
             Ok(()) => say(&format!("{} is blank", device.display())),
-            Err(error) => warn(&format!("{} is not wiped: {error}", device.display())),
+            Err(error) => warn(&format!("cannot wipe {}: {error}", device.display())),
         }
     }
     let command = match shutdown.kind {
@@ -158,7 +157,7 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     };
     podium_init::stderr::flush();
     if let Err(error) = reboot(command) {
-        warn(&format!("the kernel does not end the machine: {error}"));
+        warn(&format!("cannot reboot or power off: {error}"));
     }
 }
 
@@ -174,15 +173,15 @@ fn exit_native(shutdown: &Shutdown) -> ! {
     std::process::exit(code)
 }
 
-/// For the flight recorder. Whoever has no STATE has none.
+/// Records the shutdown reason in the flight recorder. Does nothing without STATE.
 fn note(why: &str) {
     if let Err(error) = note_end(Path::new(FOLDER), &this_boot(), why) {
-        warn(&format!("the next boot will not know why this one ended: {error}"));
+        warn(&format!("cannot record the shutdown reason: {error}"));
     }
 }
 
-/// A panic of PID 1 is shown, and becomes one of the kernel, which keeps its log and starts the machine again after some seconds:
-/// nothing that PID 1 knows is worth more than a machine that works.
+/// Installs a panic hook that prints the panic and exits PID 1. The kernel then panics, saves its log and reboots after a few seconds. A
+/// working machine matters more than any state in PID 1.
 pub(crate) fn reboot_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let why = format!("init has a bug: {panic}");
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_whose_processes_end_in_time_is_not_killed() {
+    fn shutdown_skips_sigkill_if_processes_exit_in_time() {
         let mut shutdown = Shutdown::begin(at(0), ShutdownKind::PowerOff, "a test", at(60));
         assert_eq!(shutdown.step(at(1), Event::Tick), None);
         assert_eq!(shutdown.step(at(2), Event::NodeGone), Some(Action::Terminate));
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_hangs_the_machine_ends() {
+    fn shutdown_completes_even_if_processes_hang() {
         let mut shutdown = Shutdown::begin(at(0), ShutdownKind::Reboot, "a test", at(60));
         let mut actions = Vec::new();
         while let Some(now) = shutdown.next_wake() {
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_keep_their_grace() {
+    fn shutdown_waits_for_pod_grace_period() {
         let mut shutdown = Shutdown::begin(at(0), ShutdownKind::Reboot, "a test", at(60));
         assert_eq!(shutdown.step(at(59), Event::Tick), None);
         assert_eq!(shutdown.step(at(60), Event::Tick), Some(Action::Terminate));
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn next_boot_is_told_why_and_whether_somebody_had_to_come() {
+    fn recorded_reason_distinguishes_reboot_from_power_off() {
         let end = |kind, reason| Shutdown::begin(at(0), kind, reason, at(60)).end();
         assert_eq!(end(ShutdownKind::Reboot, "upgrade to 0.2.0"), "upgrade to 0.2.0");
         let off = end(ShutdownKind::PowerOff, "the power button");

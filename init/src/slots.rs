@@ -1,28 +1,26 @@
-//! The versions on a machine's EFI system partition: their names, what they say, and who writes them.
+//! A/B boot slots: naming, boot counting and selection of the OS images on the EFI system partition.
 //!
-//! A slot is an image in `EFI/Linux`. Its name says how often the boot manager may still try it (UAPI Boot Loader Specification, "Boot
-//! counting"); a blessed one has no such counter:
+//! A slot is an image in `EFI/Linux`. Its file name encodes the remaining boot attempts (UAPI Boot Loader Specification, "Boot counting").
+//! A slot that is marked good ("blessed") has no counter:
 //!
 //! ```text
-//!  staged ──► +0-0 ──ordered──► +3-0 ──firmware──► +2-1 ──serves──► no counter: blessed
-//!              ▲                                    │
-//!              └──── put aside, or failed: +0-3 ◄───┘ no tries left
+//!  staged ──► +0-0 ──selected──► +3-0 ──firmware──► +2-1 ──healthy──► no counter: blessed
+//!              ▲                                     │
+//!              └─── deactivated, or failed: +0-3 ◄───┘ no attempts left
 //! ```
 //!
 //! Two builds of one version need two file names. The one staged later is `podium2-VERSION.efi`: systemd-boot breaks a tie between equal
 //! versions by file name, so that build counts as newer. Staging first gives the running image its plain name back. A slot is therefore
 //! identified by the build ID in its manifest, and version 0.1.0, which knows only plain names, never shares a partition with `podium2-`.
 //!
-//! Here are the decisions, over what slots there are: pure. [`Partition`] carries them out. It is written by the node while that
-//! stages an image, and by PID 1 at all other times. No file system of the kernel or of a crate is used for that: whatever the order
-//! in which a disk takes writes, and wherever the power goes, one of the versions must boot.
+//! This module makes the decisions, as pure functions of the slot list, and [`Partition`] applies them. The node writes to the partition
+//! while staging an image, and PID 1 at all other times. Neither the kernel's FAT driver nor a library is used, because one version must
+//! remain bootable under any write reordering and power loss.
 //!
-//! | module | job |
-//! |---|---|
-//! | `volume` | reads FAT32: geometry, chains of clusters, the tree |
-//! | `directory` | the entries that a name takes in its folder |
-//! | `plan` | from a wish to the sectors to write, in their order |
-//! | `device` | [`Partition`] |
+//! - `fat32` reads the geometry, cluster chains and directory tree.
+//! - `directory` encodes and decodes directory entries.
+//! - `plan` turns an operation into ordered sector writes.
+//! - `device` implements [`Partition`].
 
 use crate::os_image::{OsImageId, OsVersion};
 
@@ -38,23 +36,22 @@ pub use device::{Partition, SlotsError};
 pub use fat32::{FatError, fuzz};
 pub use plan::NoSpace;
 
-/// Where the boot manager looks for images.
+/// Directory that the boot manager scans for images.
 const FOLDER: &str = "EFI/Linux";
-/// The boot manager itself.
+/// Path of the boot manager.
 const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
-/// How often a version is tried that the boot manager chooses by itself.
+/// Boot attempts for a version that the boot manager selects by default.
 const TRIES: u16 = 3;
-/// Stands in a name for the tries of an image that the boot manager has passed by. None is tried so often.
+/// Sentinel attempt count for an image that the boot manager skipped. No real count gets this high.
 const PASSED_BY: u16 = 9;
 
 /// An image on the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// What it is.
     pub image: OsImageId,
-    /// Whether it was staged beside another build of its version.
+    /// Whether the image was staged beside another build of its version.
     pub rebuild: bool,
-    /// None: blessed.
+    /// `None` if the slot is marked good.
     pub tries: Option<BootCounter>,
     /// The file's size.
     pub bytes: u32,
@@ -85,52 +82,51 @@ impl Stem {
     }
 }
 
-/// The counter in a slot's name.
+/// The boot counter in a slot's file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootCounter {
-    /// How often it may still be tried.
+    /// Remaining boot attempts.
     pub left: u16,
-    /// How often it was.
+    /// Boot attempts used.
     pub done: u16,
 }
 
 impl BootCounter {
-    /// An image that is to be tried.
+    /// Counter of an image that is due to boot.
     pub const NEW: Self = Self { left: TRIES, done: 0 };
-    /// An image that is not to be tried.
+    /// Counter of an inactive image.
     pub const REST: Self = Self { left: 0, done: 0 };
-    /// An image that is older than another: the boot manager is told to start it, once.
+    /// Counter of an older image, which is booted through a one-shot request.
     const ONCE: Self = Self { left: 1, done: 0 };
 }
 
-/// A slot's new name. Its other names, if a power cut has left it some, go.
+/// A change to a slot's boot counter. Also removes duplicate names left by a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rename {
-    /// Which slot.
     pub image: OsImageId,
-    /// What its name says from now on.
+    /// The new counter.
     pub tries: Option<BootCounter>,
 }
 
-/// What is to be done after a boot, and what it shows.
+/// Slot cleanup to perform after a boot, and any failed version found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PostBootPlan {
-    /// In this order.
+    /// Apply in order.
     pub renames: Vec<Rename>,
-    /// The version that was to run, and how often it was tried; 0: the boot manager has passed it by, so its file is damaged.
+    /// The version that failed to boot and its number of attempts. 0 means that the boot manager skipped it because its file is damaged.
     pub failed: Option<(OsImageId, u16)>,
 }
 
-/// How another version is booted.
+/// The steps that make another version boot next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootPreference {
-    /// In this order, and after `once`: of a cut in between nothing remains.
+    /// Apply in order and after `once`, so that a power loss in between has no effect.
     pub renames: Vec<Rename>,
-    /// The file's name for the boot manager's variable, if it would not choose this slot by itself.
+    /// File name for the boot manager's one-shot variable, if it would not select this slot by default.
     pub once: Option<String>,
 }
 
-/// There is no image that could be booted.
+/// The other slot does not hold the requested version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no image of {0} in the other slot")]
 pub struct NoSlot(pub OsVersion);
@@ -177,14 +173,14 @@ fn rests(slot: &Slot) -> bool {
     slot.tries.is_some_and(|tries| tries.left == 0)
 }
 
-/// After a boot: a slot with tries left that does not run is put to rest.
+/// Plans the cleanup after a boot: deactivates every other slot that has attempts left.
 pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
     let mut settled = PostBootPlan::default();
     let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
     for slot in slots.iter().filter(|slot| slot.image != running) {
         let BootCounter { left, done } = match slot.tries {
             Some(tries) => tries,
-            // Nobody told the boot manager to start the older one.
+            // The boot manager started the older image without being asked to.
             None if was_blessed && is_newer(slot, slots, running) => BootCounter::NEW,
             None => continue,
         };
@@ -202,7 +198,7 @@ pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
     settled
 }
 
-/// The version that runs stays. Newer ones are put to rest first, then it loses its counter.
+/// Plans marking the running version as good: deactivates newer slots first, then removes its boot counter.
 pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
     let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !rests(slot));
     let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::REST) });
@@ -210,10 +206,10 @@ pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
     aside.chain(own.map(|slot| Rename { image: slot.image, tries: None })).collect()
 }
 
-/// Has another version booted next: three times, if the boot manager would choose it by itself, and once if it is older.
+/// Plans booting another version next: with three attempts if the boot manager would select it by default, or one if it is older.
 ///
 /// # Errors
-/// There is no such version beside the one that runs.
+/// Fails if no other slot holds that version.
 pub fn prefer(
     slots: &[Slot],
     running: OsImageId,

@@ -1,8 +1,7 @@
-//! Starting a program from PID 1 with a clean signal mask, and what such a program gives up.
+//! Child process setup for PID 1: spawning with an empty signal mask, and dropping capabilities.
 //!
-//! Why unsafe: PID 1 blocks the signals that it reads from a descriptor, and a program inherits what is blocked; one
-//! that waits for SIGCHLD or should end on SIGTERM would wait for ever. The mask can only be reset between fork and
-//! exec, which is the program's own business to get right.
+//! PID 1 blocks the signals that it reads from a signalfd, and children would inherit that mask and never see SIGCHLD or SIGTERM. The mask
+//! can be reset only between fork and exec, which requires unsafe code.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -12,7 +11,7 @@ use std::process::{Child, Command};
 use nix::sys::signal::SigSet;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
-/// Starts the program with no signal blocked.
+/// Spawns a process with no signals blocked.
 pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     let unblock = || SigSet::empty().thread_set_mask().map_err(io::Error::from);
     // SAFETY: between fork and exec only async-signal-safe calls are allowed; this is one sigprocmask on a set that
@@ -21,11 +20,11 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     command.spawn()
 }
 
-/// Gives up every capability of this process but these, for good.
+/// Permanently drops all capabilities of this process except the given ones.
 pub(crate) fn keep_capabilities(kept: CapabilitySet) -> io::Result<()> {
     let kept = kept & rustix::thread::capabilities(None)?.permitted;
     for capability in CapabilitySet::all().difference(kept).iter() {
-        // One that this kernel does not know cannot be had either.
+        // Ignore errors: a capability that the kernel does not know cannot be acquired.
         let _ = rustix::thread::remove_capability_from_bounding_set(capability);
     }
     rustix::thread::set_no_new_privs(true)?;

@@ -1,4 +1,5 @@
-//! Keeps one program running: a pure state machine that says when to start it, and [`Supervisor::drive`], which does.
+//! Process supervisor with restart backoff (compare systemd's Restart=always): a pure state machine, and [`Supervisor::drive`], which
+//! spawns the process.
 //!
 //! ```text
 //!            start            exited early              due
@@ -7,53 +8,52 @@
 //!     └──── exited ◄── Stopping ◄── stop ──────┘ (nothing to wait for: Stopped at once)
 //! ```
 //!
-//! A program that lived for [`STABLE_AFTER`], or said that it serves, starts again at once; one that keeps dying before waits twice
-//! as long each time, up to [`BACKOFF_MAX`]. It is never given up: a machine that does nothing is worth less than one that
-//! tries. What serves is not made to wait even if it dies soon and often: the time in which it serves is what an operator has
-//! for taking away the object that kills it.
+//! A process that ran for [`STABLE_AFTER`] or reported that it is serving restarts immediately. Otherwise the delay doubles each time, up
+//! to [`BACKOFF_MAX`]. The supervisor never gives up, because an idle machine is useless. A serving process gets no backoff even if it
+//! crashes often, because its uptime is the operator's chance to delete the object that crashes it.
 
 use std::io;
 use std::time::Duration;
 
 use crate::console::{uptime, warn};
 
-/// The first wait: long enough that a program that dies at once does not fill the console.
+/// Initial backoff, long enough that a crash loop does not flood the console.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest: a repaired cause should show within half a minute.
+/// Maximum backoff, so that a fix takes effect within 30 seconds.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Alive this long, it is in no crash loop.
+/// A process that runs this long is not in a crash loop.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
-/// What happened.
+/// Input to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The program is wanted.
+    /// The process should run.
     Start,
-    /// It was started as this process.
+    /// The process was spawned with this PID.
     Started(u32),
-    /// It could not be started.
+    /// Spawning failed.
     NotStarted,
-    /// The process is gone.
+    /// The process with this PID exited.
     Exited(u32),
-    /// The program is not wanted any more.
+    /// The process should no longer be restarted.
     Stop,
-    /// The running program says that it does its work.
+    /// The process reported that it is serving.
     Serving,
-    /// Time went by.
+    /// A timer fired.
     Tick,
 }
 
-/// What to do.
+/// Action requested by the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    /// Start the program and answer with [`Event::Started`] or [`Event::NotStarted`].
+    /// Spawn the process, then report [`Event::Started`] or [`Event::NotStarted`].
     Spawn,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Stopped,
-    /// [`Action::Spawn`] was said and not yet answered.
+    /// Waiting for the result of [`Action::Spawn`].
     Starting {
         since: Duration,
     },
@@ -69,22 +69,22 @@ enum State {
     },
 }
 
-/// The state machine for one program.
+/// Supervisor state for one process.
 #[derive(Clone, Debug)]
 pub(crate) struct Supervisor {
     state: State,
-    /// Starts since the last time it was stable.
+    /// Failures since the process was last stable.
     failures: u32,
     restarts: u32,
 }
 
 impl Supervisor {
-    /// A program that is not wanted yet.
+    /// Creates a supervisor in the stopped state.
     pub(crate) fn new() -> Self {
         Self { state: State::Stopped, failures: 0, restarts: 0 }
     }
 
-    /// The process, while there is one.
+    /// Returns the PID while the process is running.
     pub(crate) fn pid(&self) -> Option<u32> {
         match self.state {
             State::Running { pid, .. } | State::Stopping { pid } => Some(pid),
@@ -92,12 +92,11 @@ impl Supervisor {
         }
     }
 
-    /// How often it was started again.
     pub(crate) fn restarts(&self) -> u32 {
         self.restarts
     }
 
-    /// When to come back with [`Event::Tick`].
+    /// Time of the next [`Event::Tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self.state {
             State::BackOff { until } => Some(until),
@@ -108,7 +107,7 @@ impl Supervisor {
         }
     }
 
-    /// Takes one event now, and starts the program by `spawn` if that is due. `name` is for the console.
+    /// Handles an event and calls `spawn` if a start is due. `name` is used in console messages.
     pub(crate) fn drive(
         &mut self,
         event: Event,
@@ -126,7 +125,7 @@ impl Supervisor {
         self.step(uptime(), answer);
     }
 
-    /// Takes one event.
+    /// Handles one event.
     fn step(&mut self, now: Duration, event: Event) -> Option<Action> {
         match (self.state, event) {
             (State::Stopped, Event::Start) => self.spawn(now),
@@ -161,7 +160,7 @@ impl Supervisor {
                 self.state = State::Stopped;
                 None
             }
-            // Events of another process, or that change nothing in this state.
+            // Events for another process, or with no effect in this state.
             (
                 State::Stopped
                 | State::Starting { .. }
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loop_waits_twice_as_long_each_time_and_never_ends() {
+    fn crash_loop_backoff_doubles_and_never_gives_up() {
         let mut supervisor = Supervisor::new();
         let mut now = ms(0);
         running(&mut supervisor, now, Event::Start);
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_lived_long_starts_again_at_once() {
+    fn stable_process_restarts_immediately() {
         let mut supervisor = Supervisor::new();
         running(&mut supervisor, ms(0), Event::Start);
         for _ in 0..3 {
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_served_starts_again_at_once() {
+    fn serving_process_restarts_immediately() {
         let mut supervisor = Supervisor::new();
         let mut now = ms(0);
         running(&mut supervisor, now, Event::Start);
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_program_stays_stopped() {
+    fn stopped_process_is_not_restarted() {
         let mut supervisor = Supervisor::new();
         running(&mut supervisor, ms(0), Event::Start);
         supervisor.step(ms(1), Event::Stop);
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_of_another_process_changes_nothing() {
+    fn exit_of_unrelated_process_is_ignored() {
         let mut supervisor = Supervisor::new();
         running(&mut supervisor, ms(0), Event::Start);
         supervisor.step(ms(1), Event::Exited(8));
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_cannot_be_started_is_tried_again() {
+    fn failed_spawn_is_retried() {
         let mut supervisor = Supervisor::new();
         assert_eq!(supervisor.step(ms(0), Event::Start), Some(Action::Spawn));
         supervisor.step(ms(0), Event::NotStarted);

@@ -1,4 +1,4 @@
-//! Programs and drivers that fail, for versions that must not stay: a few instructions of x86-64 each.
+//! Fault injection for rollback tests: failing binaries and kernel modules, each a few x86-64 instructions.
 
 use anyhow::Context as _;
 
@@ -6,9 +6,9 @@ use crate::{bytes, elf};
 
 mod phases;
 
-/// Where a program is in memory, as linkers have it.
+/// Conventional load address of an executable.
 const ADDRESS: u32 = 0x40_0000;
-/// The file's header, and that of its one segment.
+/// Size of the ELF header plus one program header.
 const HEADERS_BYTES: u32 = 64 + 56;
 
 /// System calls (Linux' `arch/x86/entry/syscalls/syscall_64.tbl`).
@@ -20,7 +20,7 @@ const EXIT: u32 = 60;
 const FDATASYNC: u32 = 75;
 const SECCOMP: u32 = 317;
 
-/// Instructions that put a number into a register: that of the call, and those of its arguments.
+/// Opcodes that load an immediate into the system call number and argument registers.
 const EAX: u8 = 0xB8;
 const EDI: u8 = 0xBF;
 const ESI: u8 = 0xBE;
@@ -34,33 +34,33 @@ const SOCKET_ADDRESS_BYTES: u32 = 16;
 const INTERNET: u16 = 2;
 const DATAGRAMS: u32 = 2;
 
-/// `SECCOMP_SET_MODE_FILTER`, and what a filter may answer (linux/seccomp.h).
+/// `SECCOMP_SET_MODE_FILTER` and the filter return values (linux/seccomp.h).
 const FILTER: u32 = 1;
 const KILL: u32 = 0x8000_0000;
 const ALLOW: u32 = 0x7FFF_0000;
-/// Instructions of a filter (linux/filter.h): take a word, skip unless it is this one, answer.
+/// Classic BPF opcodes (linux/filter.h): load word, jump if equal, return.
 const LOAD: u16 = 0x20;
 const IF_EQUAL: u16 = 0x15;
 const ANSWER: u16 = 0x06;
 /// `struct sock_fprog`.
 const FILTER_HEAD_BYTES: u32 = 16;
 
-/// What a signed driver ends with. One that ends otherwise has no signature, which the kernel notes and forgives.
+/// Trailer of a signed kernel module. Without it the module is unsigned, which the kernel logs but allows.
 const SIGNED: &[u8] = b"~Module signature appended~\n";
-/// How a function of the kernel begins: ENDBR64, and a call of the tracer, whose place the loader fills in.
+/// Kernel function prologue: ENDBR64 and a tracer call whose target the module loader fills in.
 const FUNCTION: &[u8] = &[0xF3, 0x0F, 0x1E, 0xFA, 0xE8, 0, 0, 0, 0];
 
-/// A program that ends at once.
+/// Returns an executable that exits immediately.
 pub fn ends(code: u8) -> Vec<u8> {
     program(&call(EXIT, &[code.into()]), &[])
 }
 
-/// A program that does nothing, until a signal ends it.
+/// Returns an executable that blocks until a signal kills it.
 pub fn hangs() -> Vec<u8> {
     program(&wait(), &[])
 }
 
-/// A program that takes a UDP port, answers nobody there, and goes on as the program at `path`.
+/// Returns an executable that binds a UDP port, never serves it, and execs the binary at `path`.
 pub fn occupies(port: u16, path: &str) -> Vec<u8> {
     let mut address = [INTERNET.to_le_bytes(), port.to_be_bytes()].concat();
     address.resize(number(SOCKET_ADDRESS_BYTES), 0);
@@ -78,12 +78,12 @@ pub fn occupies(port: u16, path: &str) -> Vec<u8> {
     before(path, bind, |_| address.clone())
 }
 
-/// A program that goes on as the one at `path`, which dies when it has written something and wants it to last (`fdatasync`).
+/// Returns an executable that execs the binary at `path` under a seccomp filter that kills it on `fdatasync`.
 pub fn dies_writing(path: &str) -> Vec<u8> {
     let rule = |code: u16, skip: u8, value: u32| {
         [code.to_le_bytes().as_slice(), &[0, skip], &value.to_le_bytes()].concat()
     };
-    // The first word that a filter sees is the number of the call.
+    // The first word of the filter's input is the system call number.
     let rules = [
         rule(LOAD, 0, 0),
         rule(IF_EQUAL, 1, FDATASYNC),
@@ -97,13 +97,13 @@ pub fn dies_writing(path: &str) -> Vec<u8> {
     before(path, |filter| call(SECCOMP, &[FILTER, 0, filter]), filter)
 }
 
-/// A program that does something and goes on as the one at `path`. Code and data are told where the data lie, which must change the length
-/// of neither.
+/// Returns an executable that runs the given code and then execs the binary at `path`. Both closures receive the address of the data, and
+/// the length of their output must not depend on it.
 fn before(path: &str, code: impl Fn(u32) -> Vec<u8>, data: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
     let all = |at: u32| {
         [
             code(at),
-            // Arguments and environment are handed on as they came, on the stack, behind the number of arguments:
+            // Pass on argv and envp, which follow argc on the stack:
             // mov rcx, [rsp]; lea rsi, [rsp+8]; lea rdx, [rsp+rcx*8+16]
             vec![0x48, 0x8B, 0x0C, 0x24, 0x48, 0x8D, 0x74, 0x24, 8, 0x48, 0x8D, 0x54, 0xCC, 16],
             call(EXECVE, &[at + length(&data(at))]),
@@ -115,10 +115,10 @@ fn before(path: &str, code: impl Fn(u32) -> Vec<u8>, data: impl Fn(u32) -> Vec<u
     program(&all(at), &[data(at).as_slice(), path.as_bytes(), &[0]].concat())
 }
 
-/// `init`, but it never comes back from a phase of the boot.
+/// Patches `init` to hang in the named boot phase.
 ///
 /// # Errors
-/// It has no such phase.
+/// Fails if the phase does not exist.
 pub fn hanging_phase(init: &[u8], name: &str) -> anyhow::Result<Vec<u8>> {
     let phase = phases::of(init)?.into_iter().find(|phase| phase.name == name);
     let mut init = init.to_vec();
@@ -126,30 +126,29 @@ pub fn hanging_phase(init: &[u8], name: &str) -> anyhow::Result<Vec<u8>> {
     Ok(init)
 }
 
-/// The names of the phases of a boot, in the order in which `init` has them.
+/// Returns the names of the boot phases in `init`, in order.
 ///
 /// # Errors
-/// It is another program.
+/// Fails if the binary has no boot phase table.
 pub fn phases_of(init: &[u8]) -> anyhow::Result<Vec<String>> {
     Ok(phases::of(init)?.into_iter().map(|phase| phase.name).collect())
 }
 
-/// A driver that never comes back from being loaded, and keeps a processor. `driver`: the kernel's own, whose first function is called
-/// then.
+/// Patches the kernel module `driver` so that its first init function spins forever on one CPU when the module is loaded.
 ///
 /// # Errors
-/// It is no driver, or begins in another way.
+/// Fails if the file is not a kernel module or has an unexpected function prologue.
 pub fn hanging_driver(driver: &[u8]) -> anyhow::Result<Vec<u8>> {
     let code = elf::place(driver, ".init.text")?;
     let mut functions = driver.get(code.clone()).unwrap_or_default().windows(FUNCTION.len());
     let first = functions.position(|at| at == FUNCTION);
-    let first = code.start + first.context("no function begins as the kernel's do")?;
+    let first = code.start + first.context("no kernel function prologue found in .init.text")?;
     let mut driver = driver.strip_suffix(SIGNED).unwrap_or(driver).to_vec();
     bytes::put(&mut driver, first + FUNCTION.len(), &FOR_EVER)?;
     Ok(driver)
 }
 
-/// Takes no processor, unless a signal comes that does not end the program.
+/// Returns code that blocks without using CPU. It spins only after a non-fatal signal.
 fn wait() -> Vec<u8> {
     [call(PAUSE, &[]), FOR_EVER.to_vec()].concat()
 }
@@ -166,17 +165,17 @@ fn call(number: u32, arguments: &[u32]) -> Vec<u8> {
     code
 }
 
-/// The smallest file that the kernel starts: one segment with all of it (System V ABI, chapters 4 and 5).
+/// Builds a minimal ELF executable with a single segment (System V ABI, chapters 4 and 5).
 fn program(code: &[u8], data: &[u8]) -> Vec<u8> {
     let long = |value: u32| u64::from(value).to_le_bytes();
     let bytes = HEADERS_BYTES + length(code) + length(data);
     let mut file = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".to_vec();
-    // An executable for x86-64 of version 1.
+    // Executable, x86-64, ELF version 1.
     file.extend([2, 0, 62, 0, 1, 0, 0, 0]);
     file.extend([ADDRESS + HEADERS_BYTES, 64, 0].map(long).concat());
     // No flags; the sizes of both headers, one segment, no sections.
     file.extend([0_u32.to_le_bytes(), [64, 0, 56, 0], [1, 0, 0, 0], [0; 4]].concat());
-    // To be loaded, readable and executable.
+    // Loadable segment, readable and executable.
     file.extend([1, 0, 0, 0, 5, 0, 0, 0]);
     file.extend([0, ADDRESS, ADDRESS, bytes, bytes, 4096].map(long).concat());
     file.extend_from_slice(code);
@@ -201,7 +200,7 @@ mod tests {
 
     use super::*;
 
-    /// Something that can be started.
+    /// Writes the executable to a file and returns a command that runs it.
     fn started(folder: &tempfile::TempDir, program: &[u8]) -> Command {
         let path = folder.path().join("program");
         fs::write(&path, program).expect("written");
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_do_what_they_are_for() {
+    fn generated_executables_exit_or_hang() {
         let folder = tempfile::tempdir().expect("a folder");
         let ended = started(&folder, &ends(3)).status().expect("it starts");
         assert_eq!(ended.code(), Some(3));
@@ -221,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn who_occupies_a_port_goes_on_as_another_program() {
+    fn port_blocker_binds_and_execs_target() {
         let free = std::net::UdpSocket::bind("0.0.0.0:0").expect("a port");
         let port = free.local_addr().expect("an address").port();
         drop(free);
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn who_dies_writing_has_written() {
+    fn fdatasync_filter_kills_process_after_write() {
         let folder = tempfile::tempdir().expect("a folder");
         let copied = |words: &[&str]| {
             let mut command = started(&folder, &dies_writing("/bin/dd"));
@@ -248,8 +247,8 @@ mod tests {
     }
 
     #[test]
-    fn driver_hangs_in_its_first_function_and_has_no_signature() {
-        // Section headers in front of what they are about: nothing, names, code.
+    fn patched_module_hangs_in_init_and_is_unsigned() {
+        // The section headers (null, names, code) precede the section contents.
         let header = |name: u32, at: usize, length: usize| {
             let mut header = [name.to_le_bytes().as_slice(), &[0; 20]].concat();
             header.extend([at, length].map(|value| (value as u64).to_le_bytes()).concat());

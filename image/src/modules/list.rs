@@ -1,8 +1,7 @@
-//! Which kernel modules the image carries, and why. Their dependencies come along by themselves.
+//! List of the kernel modules in the image, with the reason for each. Dependencies are added automatically.
 //!
-//! Debian's kernel builds nearly everything as a module, and there is no modprobe to answer the kernel's own requests
-//! (`kernel.modprobe` is empty). So hardware is loaded when its uevent names it, and what the kernel would ask for by
-//! name is loaded by `init` before anybody can need it.
+//! Debian's kernel builds nearly everything as a module, and there is no modprobe for autoloading (`kernel.modprobe` is empty). Device
+//! drivers are therefore loaded on uevents, and `init` preloads the modules that the kernel would otherwise request by name.
 
 /// When `init` loads a module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,26 +12,26 @@ pub enum LoadStage {
     Early,
     /// On every boot, before `node` starts.
     Data,
-    /// On every boot, while `node` starts: nothing that a single machine needs.
+    /// On every boot, while `node` starts. A single-machine cluster needs none of these modules.
     Late,
     /// When an EFI system partition is to be mounted.
     Esp,
-    /// On every boot, before all others.
+    /// On every boot, before all other modules: watchdog drivers.
     Guard,
-    /// If there is no watchdog then.
+    /// When no hardware watchdog was found.
     SoftGuard,
-    /// When variables of the firmware are to be read or written.
+    /// Before EFI variables are read or written.
     Variables,
-    /// When a CD, or what is like one, is to be mounted.
+    /// Before a CD or similar medium is mounted.
     Medium,
     /// When STATE is encrypted.
     Encryption,
-    /// When the node or `machine.modules` names it. Until then it lies compressed in memory.
+    /// On request from the node or `machine.modules`. Until then the module stays compressed in memory.
     Asked,
 }
 
 impl LoadStage {
-    /// The word in the module index.
+    /// The stage's keyword in the module index.
     pub fn word(self) -> &'static str {
         match self {
             Self::Hardware => "hardware",
@@ -50,14 +49,12 @@ impl LoadStage {
     }
 }
 
-/// A module, when it is loaded, and why it is here.
+/// A kernel module to include in the image.
 #[derive(Clone, Copy, Debug)]
 pub struct ModuleSpec<'a> {
-    /// The kernel's name for it.
     pub name: &'a str,
-    /// When it is loaded.
     pub when: LoadStage,
-    /// Why.
+    /// The reason for including the module.
     pub reason: &'static str,
 }
 
@@ -69,40 +66,40 @@ pub(super) const fn wanted<'a>(
     ModuleSpec { name, when, reason }
 }
 
-/// What every image has.
+/// Modules included in every image.
 pub const WANTED: &[ModuleSpec] = &[
-    // What resets a machine that hangs, and then what keeps its last words: firmware may hang, too.
+    // Watchdogs load before the pstore backend, because firmware calls can hang too.
     wanted("i6300esb", LoadStage::Guard, "watchdog of QEMU"),
-    wanted("wdat_wdt", LoadStage::Guard, "watchdog of servers, as ACPI describes it"),
+    wanted("wdat_wdt", LoadStage::Guard, "ACPI watchdog of servers"),
     wanted(
         "efi-pstore",
         LoadStage::Early,
-        "what the kernel said before a panic, in the firmware's memory",
+        "saves the kernel log in EFI variables on a panic",
     ),
-    wanted("softdog", LoadStage::SoftGuard, "watchdog of machines without one"),
+    wanted("softdog", LoadStage::SoftGuard, "software watchdog for machines without a hardware one"),
     wanted(
         "efivarfs",
         LoadStage::Variables,
         "requested by mount: which version the boot manager starts next",
     ),
-    // Machines of QEMU and KVM.
+    // QEMU and KVM guests.
     wanted("virtio_blk", LoadStage::Hardware, "disks of QEMU and KVM"),
     wanted("virtio_scsi", LoadStage::Hardware, "disks of QEMU and KVM, Google Cloud"),
-    wanted("virtio_net", LoadStage::Hardware, "links of QEMU and KVM"),
+    wanted("virtio_net", LoadStage::Hardware, "QEMU and KVM NICs"),
     wanted("virtio-rng", LoadStage::Hardware, "entropy of the host"),
-    wanted("virtio_balloon", LoadStage::Hardware, "memory that the host asks back"),
+    wanted("virtio_balloon", LoadStage::Hardware, "memory ballooning"),
     wanted("ptp_kvm", LoadStage::Hardware, "the host's clock"),
     // Other hypervisors and clouds.
-    wanted("ena", LoadStage::Hardware, "links of AWS"),
-    wanted("gve", LoadStage::Hardware, "links of Google Cloud"),
-    wanted("ixgbevf", LoadStage::Hardware, "links of older AWS machines"),
-    wanted("vmxnet3", LoadStage::Hardware, "links of VMware"),
+    wanted("ena", LoadStage::Hardware, "AWS NICs"),
+    wanted("gve", LoadStage::Hardware, "Google Cloud NICs"),
+    wanted("ixgbevf", LoadStage::Hardware, "NICs of older AWS instances"),
+    wanted("vmxnet3", LoadStage::Hardware, "VMware NICs"),
     wanted("vmw_pvscsi", LoadStage::Hardware, "disks of VMware"),
     wanted("hv_vmbus", LoadStage::Hardware, "the bus of Hyper-V and Azure"),
-    wanted("hv_netvsc", LoadStage::Hardware, "links of Hyper-V"),
+    wanted("hv_netvsc", LoadStage::Hardware, "Hyper-V NICs"),
     wanted("hv_storvsc", LoadStage::Hardware, "disks of Hyper-V"),
     wanted("xen-blkfront", LoadStage::Hardware, "disks of Xen"),
-    wanted("xen-netfront", LoadStage::Hardware, "links of Xen"),
+    wanted("xen-netfront", LoadStage::Hardware, "Xen NICs"),
     // Disks in general; NVMe is built in.
     wanted("ahci", LoadStage::Hardware, "SATA disks"),
     wanted("sd_mod", LoadStage::Hardware, "SCSI and SATA disks"),
@@ -119,9 +116,9 @@ pub const WANTED: &[ModuleSpec] = &[
         LoadStage::Early,
         "the machine config of a hypervisor; its ACPI id appears late, so it is not awaited",
     ),
-    // What the kernel would request by itself. Containers:
+    // Modules that the kernel would normally autoload. Containers:
     wanted("overlay", LoadStage::Data, "requested by mount: container root file systems"),
-    // links:
+    // Network interfaces:
     wanted("veth", LoadStage::Data, "requested by rtnetlink: a pod's link"),
     wanted("bridge", LoadStage::Data, "requested by rtnetlink: pods of a node"),
     wanted("dummy", LoadStage::Data, "requested by rtnetlink: holds the DNS address"),
@@ -146,21 +143,21 @@ pub const WANTED: &[ModuleSpec] = &[
         LoadStage::Data,
         "requested by the expression reject: Services without endpoints",
     ),
-    wanted("nft_reject_ipv6", LoadStage::Data, "the same in IPv6"),
+    wanted("nft_reject_ipv6", LoadStage::Data, "requested by the expression reject, for IPv6"),
     wanted("sctp", LoadStage::Asked, "requested by sockets of pods that speak SCTP"),
-    // Volumes: of our own drivers, and of drivers in pods.
+    // Volumes, for both built-in drivers and drivers that run in pods.
     wanted("loop", LoadStage::Asked, "volumes of the class local"),
     wanted("raid1", LoadStage::Asked, "volumes of the class replicated: the mirror"),
-    wanted("dm-multipath", LoadStage::Asked, "their gates"),
-    wanted("dm-round-robin", LoadStage::Asked, "requested by those"),
-    wanted("nvme-tcp", LoadStage::Asked, "the way to their copies on other machines"),
-    wanted("nvmet-tcp", LoadStage::Asked, "its other end"),
+    wanted("dm-multipath", LoadStage::Asked, "I/O hold for replicated volumes"),
+    wanted("dm-round-robin", LoadStage::Asked, "requested by dm-multipath"),
+    wanted("nvme-tcp", LoadStage::Asked, "NVMe/TCP initiator for remote volume replicas"),
+    wanted("nvmet-tcp", LoadStage::Asked, "NVMe/TCP target for volume replicas"),
     wanted("nfsv4", LoadStage::Asked, "requested by mount: NFS 4.0 to 4.2"),
     wanted("nfsv3", LoadStage::Asked, "requested by mount: NFS 3"),
     wanted("iscsi_tcp", LoadStage::Asked, "disks over iSCSI"),
     wanted("rbd", LoadStage::Asked, "disks of Ceph"),
     wanted("ceph", LoadStage::Asked, "requested by mount: CephFS"),
-    // File systems and what they request.
+    // File systems and the modules they request.
     wanted("vfat", LoadStage::Esp, "requested by mount: the EFI system partition"),
     wanted("isofs", LoadStage::Medium, "requested by mount: the installation medium, and NoCloud"),
     wanted("nls_cp437", LoadStage::Esp, "requested by vfat: short names"),
@@ -168,5 +165,6 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("nls_utf8", LoadStage::Esp, "requested by vfat: the kernel's default character set"),
 ];
 
-/// Buses whose devices `init` looks at; aliases of other kinds (file systems, expressions) stand in [`WANTED`] by name.
+/// Buses whose devices `init` matches by modalias. Modules with other alias types (file systems, nftables expressions) are listed by name
+/// in [`WANTED`].
 pub const BUSES: &[&str] = &["pci:", "virtio:", "acpi", "vmbus:", "xen:", "scsi:"];

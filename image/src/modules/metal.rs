@@ -1,4 +1,4 @@
-//! What the image for metal carries beside [`super::WANTED`], and the check that it is enough for the cards of `cards.txt`.
+//! Kernel modules that the bare-metal image adds to [`super::WANTED`], and a check that they cover the PCI devices in `cards.txt`.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use podium_init::hardware::matches;
 use super::list::{LoadStage, ModuleSpec, wanted};
 use super::{ModuleError, ModuleInfo};
 
-/// Buses beside [`super::BUSES`]. Devices on most of them come by a driver, and so are announced.
+/// Buses in addition to [`super::BUSES`]. On most of them a driver creates the devices, which triggers a uevent.
 pub(super) const BUSES: &[&str] =
     &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "auxiliary:"];
 
-/// What a module requests by itself while it starts, and so has to be there before.
+/// Soft dependencies: modules that another module requests during initialization, and that must be loaded first.
 pub(super) const BEFORE: &[(&str, &str)] = &[
     ("jbd2", "crc32c_generic"),
     ("libcrc32c", "crc32c_generic"),
@@ -19,21 +19,21 @@ pub(super) const BEFORE: &[(&str, &str)] = &[
     ("tg3", "broadcom"),
 ];
 
-/// Modules by their names, when they are loaded, and why.
+/// Module groups: space-separated names, load stage and reason.
 const GROUPS: &[(&str, LoadStage, &str)] = &[
     ("ext4", LoadStage::Early, "STATE; the cloud's kernel has it built in"),
     (
         "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
         LoadStage::Guard,
-        "watchdogs of Intel, AMD and HPE, and what they are found behind",
+        "Intel, AMD and HPE watchdogs, and their parent devices",
     ),
     ("dm-crypt xts aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
-    ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", LoadStage::Hardware, "links of Intel"),
-    ("tg3 bnx2 bnx2x bnxt_en", LoadStage::Hardware, "links of Broadcom"),
-    ("mlx4_en mlx5_core", LoadStage::Hardware, "links of Mellanox"),
-    ("qede be2net cxgb4 sfc enic amd-xgbe mana", LoadStage::Hardware, "links of other servers"),
-    ("r8169 atlantic alx", LoadStage::Hardware, "links of mini PCs"),
-    ("r8152 ax88179_178a cdc_ether cdc_ncm", LoadStage::Hardware, "links by USB"),
+    ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", LoadStage::Hardware, "Intel NICs"),
+    ("tg3 bnx2 bnx2x bnxt_en", LoadStage::Hardware, "Broadcom NICs"),
+    ("mlx4_en mlx5_core", LoadStage::Hardware, "Mellanox NICs"),
+    ("qede be2net cxgb4 sfc enic amd-xgbe mana", LoadStage::Hardware, "other server NICs"),
+    ("r8169 atlantic alx", LoadStage::Hardware, "mini PC NICs"),
+    ("r8152 ax88179_178a cdc_ether cdc_ncm", LoadStage::Hardware, "USB NICs"),
     ("nvme vmd ata_piix isci", LoadStage::Hardware, "disks on the main board"),
     (
         "megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid arcmsr",
@@ -45,7 +45,7 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
     (
         "xhci-pci xhci-pci-renesas ehci-pci ohci-pci uhci-hcd usb-storage uas",
         LoadStage::Hardware,
-        "USB, also the media that a server's controller shows",
+        "USB, including BMC virtual media",
     ),
     (
         "usbhid hid-generic",
@@ -53,7 +53,7 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
         "keyboards; the screen is as the firmware has left it",
     ),
     ("coretemp k10temp acpi_power_meter ipmi_si fan", LoadStage::Hardware, "sensors"),
-    ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "what the processor can do"),
+    ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "CPU features"),
     ("bonding 8021q", LoadStage::Hardware, "no device: loaded for machine.network.links"),
     (
         "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
@@ -62,7 +62,7 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
     ),
 ];
 
-/// All of [`GROUPS`].
+/// Returns every module in [`GROUPS`].
 pub(super) fn all() -> impl Iterator<Item = ModuleSpec<'static>> {
     let group = |(names, when, reason): &(&'static str, LoadStage, &'static str)| {
         let (when, reason) = (*when, *reason);
@@ -71,7 +71,7 @@ pub(super) fn all() -> impl Iterator<Item = ModuleSpec<'static>> {
     GROUPS.iter().flat_map(group)
 }
 
-/// Whether each card would load its driver, by the modalias that it has.
+/// Checks that the modalias of each listed PCI device matches its driver.
 pub(super) fn check_cards(infos: &BTreeMap<String, ModuleInfo>) -> Result<(), ModuleError> {
     let mut cards = include_str!("cards.txt").lines().filter(|line| !line.starts_with('#'));
     let is_driven = |line: &str| {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_card_without_a_driver_is_named() {
+    fn driver_check_reports_first_unsupported_device() {
         let aliases = vec!["pci:v00008086d0000100Esv*sd*bc*sc*i*".to_owned()];
         let infos = [("e1000".to_owned(), ModuleInfo { aliases, ..ModuleInfo::default() })].into();
         let error = check_cards(&infos).expect_err("it drives one");

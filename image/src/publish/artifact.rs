@@ -1,6 +1,6 @@
-//! The images as OCI artifacts in one archive of an image layout (image-spec 1.1), for whoever keeps them in a registry.
+//! OCI artifact export: packs the OS images into one image layout archive (image-spec 1.1) for pushing to a registry.
 //!
-//! Each has one layer, the unified kernel image as it is: machines ask a registry for the blob of that digest.
+//! Each artifact has one layer, the unmodified unified kernel image, so machines can fetch the blob by the image's digest.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::{OsImage, formats};
 use crate::bytes::sha256_hex;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// No container's configuration, so that nobody tries to run it or to compress its layer.
+/// Not a container config media type, so that tools neither run the artifact nor compress its layer.
 const ARTIFACT: &str = "application/vnd.podium.os.v1+json";
 const LAYER: &str = "application/vnd.podium.os.layer.v1.efi";
 

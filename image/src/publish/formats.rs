@@ -1,4 +1,4 @@
-//! An image in all forms that [`crate::export`] knows, without what qemu-img takes from the clock and from chance.
+//! Reproducible export of an image to every [`crate::export`] format. Replaces the timestamps and random IDs that qemu-img writes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -13,9 +13,9 @@ use crate::bytes::{hex, u64_le};
 use crate::export::{self, Format};
 use crate::{Hardware, host_tools};
 
-/// For disks that are booted as they are.
+/// Size of disks that are booted directly.
 const USED_GIBIBYTES: u64 = 8;
-/// For those of which a cloud makes disks of any size.
+/// Size of disks that a cloud imports as a template for disks of any size.
 const IMPORTED_GIBIBYTES: u64 = 1;
 const SECTOR_BYTES: usize = 512;
 
@@ -44,7 +44,8 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     pack(&rig, &file("-image.tar.gz"))
 }
 
-/// What is in a folder as a tar file, compressed if its name says so. Holes are found by content, whatever the file system.
+/// Archives a directory with tar, compressed according to the file extension. Holes are detected by content, so the result does not depend
+/// on the file system.
 pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
@@ -61,19 +62,20 @@ pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
     host_tools::run("tar", command.arg(out).arg("-C").arg(folder).arg("--").args(names))
 }
 
-/// A disk is an image that is compressed already, and zeroes.
+/// Compresses at the fastest level, since a disk holds only an already compressed image and zeros.
 fn compress(from: &Path, to: &Path) -> anyhow::Result<()> {
     let (source, target) = (File::open(from)?, File::create(to)?);
     zstd::stream::copy_encode(source, target, 1).with_context(|| to.display().to_string())
 }
 
-/// Time, id and checksum of the footer (Virtual Hard Disk Image Format Specification, "Hard Disk Footer Format").
+/// Makes a VHD reproducible by rewriting the footer's timestamp, ID and checksum (Virtual Hard Disk Image Format Specification, "Hard Disk
+/// Footer Format").
 fn settle_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let at = file.metadata()?.len().saturating_sub(SECTOR_BYTES as u64);
     let mut footer = [0; SECTOR_BYTES];
     file.read_exact_at(&mut footer, at)?;
-    ensure!(footer.starts_with(b"conectix"), "qemu-img has written no VHD");
+    ensure!(footer.starts_with(b"conectix"), "the output of qemu-img is not a valid VHD");
     footer[24..28].fill(0);
     footer[64..68].fill(0);
     footer[68..84].copy_from_slice(id);
@@ -82,7 +84,8 @@ fn settle_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     Ok(file.write_all_at(&footer, at)?)
 }
 
-/// The content id in the descriptor, whose place and length stand in the header (Virtual Disk Format 5.0, "Hosted Sparse Extents").
+/// Makes a VMDK reproducible by rewriting the descriptor's content ID. The header gives the descriptor's offset and length (Virtual Disk
+/// Format 5.0, "Hosted Sparse Extents").
 fn settle_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut header = [0; SECTOR_BYTES];
@@ -91,8 +94,8 @@ fn settle_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let mut descriptor = vec![0; usize::try_from(sectors)? * SECTOR_BYTES];
     file.read_exact_at(&mut descriptor, at)?;
     let text = std::str::from_utf8(&descriptor)?;
-    let (front, rest) = text.split_once("\nCID=").context("qemu-img has written no VMDK")?;
-    let (_, rest) = rest.split_once('\n').context("qemu-img has written no VMDK")?;
+    let (front, rest) = text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
+    let (_, rest) = rest.split_once('\n').context("the output of qemu-img is not a valid VMDK")?;
     let mut settled =
         format!("{front}\nCID={}\n{}", hex(id), rest.trim_end_matches('\0')).into_bytes();
     settled.resize(descriptor.len(), 0);

@@ -1,4 +1,4 @@
-//! What git knows of a release: its commit, and what has changed since the one before.
+//! Git metadata for a release: its commit, and the changelog since the previous release.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,14 +6,14 @@ use std::process::Command;
 
 use crate::host_tools;
 
-/// Of commits that name no area.
+/// Changelog section for commits without an area prefix.
 const OTHER: &str = "other";
 
-/// What a release is made from.
+/// The commit that a release is built from.
 pub(super) struct Commit {
-    /// With `-dirty` if files differ from it.
+    /// Commit hash, with `-dirty` appended if the work tree has changes.
     pub(super) revision: String,
-    /// RFC 3339. It is the time of the release, too.
+    /// Commit time in RFC 3339 format, also used as the release time.
     pub(super) time: String,
 }
 
@@ -26,9 +26,9 @@ impl Commit {
     }
 }
 
-/// The commits since the last tag, by area. A tag of this very commit is the release's own.
+/// Lists the commits since the previous tag, grouped by area. A tag on HEAD belongs to this release and is skipped.
 pub(super) fn changelog(project: &Path, version: &str) -> anyhow::Result<String> {
-    // It fails if there is none.
+    // Fails if there is no earlier tag.
     let tag = git(project, &["describe", "--tags", "--abbrev=0", "HEAD^"]).ok();
     let range = tag.as_ref().map_or("HEAD".to_owned(), |tag| format!("{tag}..HEAD"));
     let subjects = git(project, &["log", "--no-merges", "--reverse", "--format=%s", &range, "--"])?;
@@ -45,7 +45,7 @@ pub(super) fn changelog(project: &Path, version: &str) -> anyhow::Result<String>
     Ok(lines.join("\n") + "\n")
 }
 
-/// `area: what`; of `one, another: what` the first counts.
+/// Splits a subject of the form `area: summary`. With several comma-separated areas, uses the first.
 fn area(subject: &str) -> (&str, &str) {
     let Some((areas, what)) = subject.split_once(": ") else { return (OTHER, subject) };
     let first = areas.split(',').next().unwrap_or(areas);
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_those_since_the_tag_before_by_area() {
+    fn changelog_groups_commits_since_previous_tag_by_area() {
         let project = tempfile::tempdir().expect("a folder");
         let run = |arguments: &[&str]| {
             let who = ["-c", "user.name=a", "-c", "user.email=a@example.com"];

@@ -1,7 +1,7 @@
-//! Bills of materials in CycloneDX 1.6: what is in an image, and what in the command line.
+//! Software bills of materials (SBOM) in CycloneDX 1.6 format, for the OS image and the CLI.
 //!
-//! Crates are those that cargo links when the programs are built together, with the features of that build: no build scripts, macros
-//! or tests. The programs are static, so Rust's own library and C libraries of the building machine are in them too.
+//! They list the crates that cargo links when the binaries are built together, with that build's features, excluding build scripts, macros
+//! and tests. The binaries are static, so the Rust standard library and the build host's C libraries are listed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::lock::Role;
 
 const COMMAND_LINE: &str = "podium";
 const IN_IMAGE: [&str; 3] = ["podium-init", "podium-node", "podium-shim"];
-/// Debian's static libraries, their licences, and the crate that links them if not all programs do.
+/// Debian's static libraries: package, licence, and the crate that links the library (`None` if every binary does).
 const LIBRARIES: [(&str, &str, Option<&str>); 4] = [
     ("libc6-dev", "LGPL-2.1-or-later", None),
     ("libseccomp-dev", "LGPL-2.1-only", Some("libseccomp-sys")),
@@ -25,17 +25,17 @@ const LIBRARIES: [(&str, &str, Option<&str>); 4] = [
     ("zlib1g-dev", "Zlib", Some("libbpf-sys")),
 ];
 
-/// Crates that have their licence in a file, and do not name it to cargo. A test finds the next one.
+/// Licences of crates that have a licence file but declare none to cargo. A test detects new cases.
 const UNNAMED: [(&str, &str); 1] = [("rust-criu", "MIT")];
 
-/// All programs, and what they are made of. A part is known by its package URL.
+/// Dependency graph of all binaries, with components keyed by package URL.
 #[derive(Clone, Default)]
 pub(super) struct Components {
     parts: BTreeMap<String, Value>,
     needs: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// The program in the folder of `$CARGO`, if it is there: `sudo -E` keeps that variable, and drops `$PATH`.
+/// Resolves a tool in the directory of `$CARGO` if it exists there, because `sudo -E` preserves that variable but resets `$PATH`.
 fn of_toolchain(name: &str) -> PathBuf {
     let beside = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name(name));
     beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
@@ -44,7 +44,7 @@ fn of_toolchain(name: &str) -> PathBuf {
 impl Components {
     pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
         let mut cargo = Command::new(of_toolchain("cargo"));
-        // It asks rustc about the target.
+        // cargo queries rustc for target information.
         cargo.env("RUSTC", of_toolchain("rustc"));
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
@@ -54,7 +54,7 @@ impl Components {
             IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| all.called(name)).collect();
         let mut rustc = Command::new(of_toolchain("rustc"));
         let rust = host_tools::ask("rustc", rustc.arg("--version").current_dir(project))?;
-        let rust = rust.split(' ').nth(1).context("rustc tells no version")?;
+        let rust = rust.split(' ').nth(1).context("cannot parse the output of rustc --version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, by) in LIBRARIES {
             let mut query = Command::new("dpkg-query");
@@ -68,11 +68,12 @@ impl Components {
         Ok(all)
     }
 
-    /// Lines as `2serde v1.0.0|MIT OR Apache-2.0`, each behind who needs it. ` (*)`: what it needs was said before.
+    /// Parses cargo tree lines such as `2serde v1.0.0|MIT OR Apache-2.0`, each of which follows its dependent. ` (*)` marks a crate whose
+    /// dependencies were listed earlier.
     fn read(tree: &str) -> anyhow::Result<Self> {
         let (mut all, mut above) = (Self::default(), Vec::<String>::new());
         for line in tree.lines().filter(|line| !line.is_empty()) {
-            let strange = || format!("cargo tree says {line:?}");
+            let strange = || format!("unexpected line in cargo tree output: {line:?}");
             let rest = line.trim_start_matches(|it: char| it.is_ascii_digit());
             above.truncate(line[..line.len() - rest.len()].parse().with_context(strange)?);
             let (package, licence) = rest.rsplit_once('|').with_context(strange)?;
@@ -88,7 +89,7 @@ impl Components {
         Ok(all)
     }
 
-    /// The document of an image: three programs, and Debian's packages.
+    /// Generates the SBOM of an image: the three binaries and the Debian packages.
     pub(super) fn of_image(&self, image: &OsImage<'_>, commit: &Commit) -> anyhow::Result<String> {
         let mut all = self.clone();
         let mut whole = part("generic", "podium", &image.tag, env!("CARGO_PKG_LICENSE"));
@@ -115,7 +116,7 @@ impl Components {
         Ok(self.document(&program, commit))
     }
 
-    /// Gives its package URL.
+    /// Adds a component and returns its package URL.
     fn add(&mut self, users: &[String], part: Value) -> String {
         let id = part["purl"].as_str().unwrap_or_default().to_owned();
         for user in users {
@@ -129,7 +130,7 @@ impl Components {
         self.parts.iter().filter(|(_, part)| part["name"] == name).map(|it| it.0.clone()).collect()
     }
 
-    /// Of `whole` and all that it needs.
+    /// Renders the SBOM of `whole` and its transitive dependencies.
     fn document(&self, whole: &str, commit: &Commit) -> String {
         let needs = |id: &str| self.needs.get(id).into_iter().flatten().map(String::as_str);
         let (mut within, mut next) = (BTreeSet::new(), vec![whole]);
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_what_it_needs_also_where_cargo_has_said_that_of_another() {
+    fn sbom_includes_dependencies_deduplicated_by_cargo_tree() {
         let tree = "0podium-init v0.1.0 (/a v/init)|Apache-2.0\n1shared v1.0.0|MIT\n2deep v2.0.0+c|MIT/Zlib\n\
                     1other v3.0.0|MIT\n\n0podium v0.1.0 (/a/cli)|Apache-2.0\n1shared v1.0.0|MIT (*)\n";
         let commit = Commit { revision: String::new(), time: String::new() };

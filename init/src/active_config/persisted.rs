@@ -1,4 +1,4 @@
-//! What STATE has of the config. It holds the cluster's token, and only root reads it.
+//! Machine config storage on the STATE partition. The files contain the cluster token and are readable only by root.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -6,14 +6,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 const FOLDER: &str = "/var/lib/podium/machine";
-/// The one that is in force after a boot, unless another is offered.
+/// The config that becomes active at boot, unless an external source supplies a new one.
 const CONFIG: &str = "config.yaml";
-/// What was last offered from outside: as long as that is the same, it is no news.
+/// The last config seen from an external source, used to detect changes.
 const OFFERED: &str = "offered.yaml";
-/// The name of a config that is tried.
+/// Digest of the config in try mode.
 const ATTEMPT: &str = "attempt";
 
-/// The folder with it.
+/// Directory of the persisted config files.
 #[derive(Debug)]
 pub(super) struct PersistedConfig(pub(super) PathBuf);
 
@@ -36,7 +36,7 @@ impl PersistedConfig {
         self.read(OFFERED).is_some_and(|offered| offered == text)
     }
 
-    /// After a power cut in between it is news once more.
+    /// Saves an external config. After a power loss between the two writes, the config is treated as new again.
     pub(super) fn keep_offered(&self, text: &str) -> io::Result<()> {
         self.keep(text)?;
         self.write(OFFERED, text)
@@ -52,7 +52,7 @@ impl PersistedConfig {
         Some(digest)
     }
 
-    /// What is there and cannot be read is empty, and so a wrong config rather than none.
+    /// Treats an unreadable file as empty, so that the config counts as invalid rather than missing.
     fn read(&self, name: &str) -> Option<String> {
         match fs::read_to_string(self.0.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -60,7 +60,7 @@ impl PersistedConfig {
         }
     }
 
-    /// Nothing is written when the text is there already.
+    /// Writes a file atomically, unless its contents are unchanged.
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
         if self.read(name).is_some_and(|known| known == text) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Where a config is offered to PID 1: by the hypervisor, on an EFI system partition, or on a medium. What comes from the network is
-//! fetched by `node maintenance`.
+//! Local machine config sources: the hypervisor (fw_cfg), an EFI system partition, and NoCloud or installer media. Network sources are
+//! handled by `node maintenance`.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -14,17 +14,17 @@ use crate::disk::media::{self, Medium};
 use crate::esp;
 use crate::modules::ModuleLoader;
 
-/// QEMU's fw_cfg as the kernel shows it.
+/// sysfs path of the config in QEMU's fw_cfg.
 const FW_CFG: &str = "/sys/firmware/qemu_fw_cfg/by_name/opt/podium/config/raw";
-/// On the EFI system partition.
+/// Path of the config on the EFI system partition.
 const ESP_FILE: &str = "podium/config.yaml";
-/// By the label of the file system: cloud-init's, and ours.
+/// Config media by file system label: cloud-init NoCloud and the Podium installer.
 const MEDIA: [(&str, &str, ConfigSource); 2] = [
     (media::NO_CLOUD, "user-data", ConfigSource::NoCloud),
     (media::INSTALLER, "config.yaml", ConfigSource::Medium),
 ];
 
-/// The first text that there is, and where it was found.
+/// Returns the first config found, with its source.
 pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, String)>, Problem> {
     let file = if native::is_native() { native::CONFIG } else { FW_CFG };
     let text = read(Path::new(file)).map_err(unreadable("the hypervisor's config".to_owned()))?;
@@ -33,7 +33,7 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
     }
     let on = |device: &Path, file_system, file: &str| {
         let text = esp::with_mounted(device, file_system, |folder| Ok(read(&folder.join(file))));
-        // What a used disk has left of another system offers no config, and no wrong one.
+        // An unmountable partition left by another OS counts as no config, not as an invalid one.
         let text = text.unwrap_or_else(|error| {
             warn(&format!("{} cannot be mounted: {error}", device.display()));
             Ok(None)

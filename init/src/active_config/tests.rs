@@ -1,4 +1,4 @@
-//! Which config is in force, boot after boot. Each is known by its host name.
+//! Tests of machine config selection across reboots. Each config is identified by its hostname.
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ fn name(config: &ActiveConfig) -> &str {
     config.get().and_then(|config| config.machine.hostname.as_deref()).unwrap_or("none")
 }
 
-/// A machine that is offered `first`, and tries `second` since its first second.
+/// Returns a machine that booted with the external config `first` and has had `second` in try mode since uptime 1 s.
 fn trying(state: &Path) -> ActiveConfig {
     let mut config = boot(state, Some((ConfigSource::Esp, "first")), false);
     config.announce(Duration::ZERO, written("second"), LIMIT);
@@ -44,7 +44,7 @@ fn trying(state: &Path) -> ActiveConfig {
 }
 
 #[test]
-fn what_is_not_confirmed_is_undone_by_time_or_by_a_reboot() {
+fn unconfirmed_config_rolls_back_on_timeout_or_reboot() {
     let state = tempfile::tempdir().expect("a folder");
     let mut config = trying(state.path());
     assert!(!config.tick(LIMIT) && config.tick(NOTICE + LIMIT));
@@ -60,7 +60,7 @@ fn what_is_not_confirmed_is_undone_by_time_or_by_a_reboot() {
 }
 
 #[test]
-fn what_is_confirmed_stays_until_something_else_is_offered() {
+fn confirmed_config_persists_until_external_config_changes() {
     let state = tempfile::tempdir().expect("a folder");
     let mut config = trying(state.path());
     for _ in 0..2 {
@@ -74,7 +74,7 @@ fn what_is_confirmed_stays_until_something_else_is_offered() {
 }
 
 #[test]
-fn a_member_is_not_taken_by_a_stranger_a_stick_or_who_holds_its_encrypted_disk() {
+fn stored_config_is_not_replaced_from_untrusted_sources() {
     let state = tempfile::tempdir().expect("a folder");
     assert!(boot(state.path(), None, false).is_missing());
     assert_eq!(name(&boot(state.path(), Some((ConfigSource::Medium, "own")), true)), "own");
@@ -95,7 +95,7 @@ fn a_member_is_not_taken_by_a_stranger_a_stick_or_who_holds_its_encrypted_disk()
 }
 
 #[test]
-fn config_accepted_by_an_earlier_release_boots_only_where_it_is_stored() {
+fn legacy_config_is_accepted_only_if_already_stored() {
     let machine = "old, state: {disk: /dev/vdb}, network: {address: 10.96.0.10/24}";
     let text = written("old").text.replace("old}", &format!("{machine}}}"));
     let state = tempfile::tempdir().expect("a folder");

@@ -1,4 +1,4 @@
-//! What each phase of the boot does, in the order of [`super::PHASES`].
+//! Boot phase implementations, in the order of [`super::PHASES`].
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ use crate::node_supervisor::Role;
 use crate::release::Release;
 use crate::settings::{self, clock, sysctl};
 
-/// What was done in a few words, or what is missing because of it.
+/// A short summary of a phase's result, or a description of its failure.
 type Outcome = Result<String, String>;
 
 pub(super) fn make_root_pivotable(_: &mut Init) -> Outcome {
@@ -74,7 +74,7 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
         Some(Watchdog { has_reset: true, .. }) => "armed; it has reset the machine",
         Some(_) if own => "armed",
         Some(_) => "armed: the kernel's, the machine has none",
-        None => "there is none: a machine that hangs stays so",
+        None => "no watchdog found: the machine will not be reset if it hangs",
     };
     let failed: Vec<String> = failed.iter().map(|error| chain(error)).collect();
     if failed.is_empty() && init.devices.watchdog.is_some() {
@@ -83,17 +83,17 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     Err([vec![armed.to_owned()], failed].concat().join("; "))
 }
 
-/// If this fails, PID 1 loads the modules itself.
+/// Starts the module loader process. If that fails, PID 1 loads the modules itself.
 pub(super) fn start_module_child(init: &mut Init) -> Outcome {
     init.modules.start_child(ModuleList::Data).map_err(|error| error.to_string())?;
     Ok("loading what pods need".to_owned())
 }
 
 pub(super) fn find_devices(init: &mut Init) -> Outcome {
-    // First the stream, then the devices that are there: what comes between is seen twice, never missed.
+    // Subscribe before scanning, so that a device added in between is seen twice rather than missed.
     match Uevents::open() {
         Ok(uevents) => init.devices.uevents = Some(uevents),
-        Err(error) => warn(&format!("devices that come later will not be noticed: {error}")),
+        Err(error) => warn(&format!("cannot listen for uevents, so hotplugged devices will not be detected: {error}")),
     }
     let modules = &mut init.modules.loader;
     let mut failed = modules.load_list(ModuleList::Early);
@@ -139,28 +139,29 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
             close_tpm();
             init.config.settle(*encrypted);
             if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
-                warn("STATE was made without encryption, and stays so until the machine is reset");
+                warn("STATE was created without encryption and stays unencrypted until the machine is reset");
             }
             let verb = if *made { "made on" } else { "found on" };
             let how = if *encrypted { "encrypted, " } else { "" };
             Ok(format!("{how}{verb} {device}, {} MiB", size_bytes >> 20))
         }
         StateStatus::Locked { reason, .. } => Err(format!("locked: {reason}")),
-        // A blank machine has none, and nothing is wrong with it.
+        // A machine awaiting installation has no STATE, which is not an error.
         StateStatus::Refused { reason } if init.state.awaits_install() => Ok(reason.clone()),
         StateStatus::Refused { reason } => Err(reason.clone()),
         StateStatus::Pending => Err("undecided".to_owned()),
     };
-    // It has begun with the config of before, or with none.
+    // The network was started with the previous config, or without one.
     init.network.follow(init.config.get(), &mut init.modules.loader);
     outcome
 }
 
-/// Before anything that a STATE or its config says is done: both may be a thief's, and a kernel parameter is enough to run a program.
+/// Blocks further TPM unsealing. Must run before acting on STATE or its config: an attacker may have supplied both, and a single sysctl is
+/// enough to run a program.
 fn close_tpm() {
     match Tpm::open().and_then(|mut tpm| tpm.close()) {
         Ok(()) | Err(TpmError::Absent) => {}
-        Err(error) => warn(&format!("privileged pods may ask the TPM for keys: {}", chain(&error))),
+        Err(error) => warn(&format!("cannot lock the TPM, so privileged pods may be able to unseal keys: {}", chain(&error))),
     }
 }
 
@@ -193,15 +194,15 @@ pub(super) fn open_control_socket(init: &mut Init) -> Outcome {
 }
 
 pub(super) fn tune(init: &mut Init) -> Outcome {
-    // Before that, a config may be anybody's.
+    // The config is untrusted until STATE is mounted.
     if !init.state.is_mounted() {
         return Ok("waits for STATE".to_owned());
     }
     let failed = init.tune();
-    if failed.is_empty() { Ok("as the config says".to_owned()) } else { Err(failed.join("; ")) }
+    if failed.is_empty() { Ok("applied from the machine config".to_owned()) } else { Err(failed.join("; ")) }
 }
 
-/// Starts the node if it has what it needs, or else what may get that.
+/// Starts the node if it has a config and STATE. Otherwise starts maintenance mode or the installer to obtain them.
 pub(super) fn start_node(init: &mut Init) -> Outcome {
     let is_locked = matches!(init.state.status(), StateStatus::Locked { .. });
     let role = match init.config.get() {
@@ -232,7 +233,7 @@ pub(super) fn finish_late_modules(init: &mut Init) -> Outcome {
     let failed = init.modules.finish(ModuleList::Late);
     init.modules.stop_child();
     if failed.is_empty() {
-        Ok("what only other machines make necessary".to_owned())
+        Ok("loaded kernel modules for multi-machine networking".to_owned())
     } else {
         Err(failed.join("; "))
     }

@@ -1,11 +1,11 @@
-//! What differs between the config that a member runs with and another one, and whether it may.
+//! Machine config diff: finds the fields that a new config changes on a cluster member, and rejects changes to immutable fields.
 
 use super::{MachineConfig, Problem};
 
-/// The fields that differ, by their paths. `name`: what the cluster calls the machine.
+/// Returns the paths of the changed fields. `name` is the machine's name in the cluster.
 ///
 /// # Errors
-/// Those of them with which it would be another machine, or one of another cluster.
+/// Reports changed fields that define the identity of the machine or its cluster.
 pub fn between(
     old: &MachineConfig,
     new: &MachineConfig,
@@ -31,7 +31,7 @@ pub fn between(
     let refuse = |field: &str| Problem {
         field: field.to_owned(),
         line: None,
-        reason: "cannot change on a member: reset the machine, and set it up anew".to_owned(),
+        reason: "cannot change on a member of a cluster: reset the machine and set it up again".to_owned(),
     };
     let problems: Vec<Problem> = fixed.chain(renamed).map(refuse).collect();
     if !problems.is_empty() {

@@ -1,8 +1,7 @@
-//! The shape of the YAML: what a person may write, before any value is checked.
+//! YAML schema of the machine config, before validation.
 //!
-//! Programs that write a config (`podium cluster new`) fill a [`Document`] and print it with [`Document::to_yaml`];
-//! programs that read one use [`super::decode`]. Every struct refuses keys that it does not know.
-//! `docs/machine-config.schema.json` is made of these structs and their comments, by a test.
+//! Writers such as `podium cluster new` fill in a [`Document`] and call [`Document::to_yaml`]; readers use [`super::decode`]. Every struct
+//! rejects unknown keys. A test generates `docs/machine-config.schema.json` from these structs and their doc comments.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +14,7 @@ mod network;
 pub use machine::{Disk, Encryption, Install, Machine, Proxy, State, Storage, Taint, Time};
 pub use network::{Bond, Link, Network, Port, Route, Vlan};
 
-/// The whole file.
+/// Podium machine config.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -24,79 +23,80 @@ pub struct Document {
     pub api_version: String,
     /// Must be `MachineConfig`.
     pub kind: String,
-    /// Which cluster the machine belongs to.
+    /// Settings of the cluster that the machine belongs to.
     pub cluster: Cluster,
-    /// What is special about this machine.
+    /// Machine-specific settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<Machine>,
-    /// Where container images come from.
+    /// Container registry and mirror settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub registries: Vec<Registry>,
-    /// Who has to have signed which images.
+    /// Signature verification rules for container images.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_signatures: Vec<ImageSignatures>,
-    /// Answer PXE and HTTP boot on the machine's network, with the image that it runs.
+    /// Serve the running OS image over PXE and HTTP boot on the machine's network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netboot: Option<Netboot>,
-    /// How patient the machine is.
+    /// Timeout scaling for slow machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timings: Option<Timings>,
 }
 
-/// `cluster:`
+/// Cluster name, credentials and cluster-wide settings.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Cluster {
-    /// A DNS label.
+    /// Cluster name, a DNS label.
     pub name: String,
-    /// base64url, no padding, at least 128 bits.
+    /// Shared cluster secret: at least 128 bits, in unpadded base64url.
     pub token: String,
-    /// The same, for machines that may vote. If the voters have it, a machine without it joins as a worker and stays one.
+    /// Secret of machines eligible to be voters, in the same format as `token`. If the voters have it, a machine without it joins as a
+    /// worker and is never promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_token: Option<String>,
-    /// What `podium token create` has printed: it lets the machine in. Needs `expect: 0`.
+    /// Join token from `podium token create`. Requires `expect: 0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join_token: Option<String>,
-    /// base64 of a SubjectPublicKeyInfo.
+    /// The administrator's public key, as a base64-encoded SubjectPublicKeyInfo.
     pub admin_key: String,
-    /// Machines that form the cluster; 1 if left out, 0 for a machine that only joins.
+    /// Number of machines that bootstrap the cluster. Defaults to 1; use 0 for a join-only machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<u32>,
-    /// Addresses of other machines, as `10.0.2.11` or `10.0.2.11:6444`.
+    /// Addresses of other machines, such as `10.0.2.11` or `10.0.2.11:6444`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<String>,
-    /// `10.244.0.0/16` if left out.
+    /// Pod address range. Defaults to `10.244.0.0/16`.
     #[serde(default, rename = "podCIDR", skip_serializing_if = "Option::is_none")]
     pub pod_cidr: Option<String>,
-    /// `10.96.0.0/16` if left out.
+    /// Service address range. Defaults to `10.96.0.0/16`.
     #[serde(default, rename = "serviceCIDR", skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<String>,
-    /// `wireguard` (if left out), `vxlan` or `routes`.
+    /// Pod network backend: `wireguard` (default), `vxlan` or `routes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<String>,
-    /// YAML documents, as a text: what the cluster makes when it has formed.
+    /// Objects to create when the cluster is bootstrapped, as a multi-document YAML string.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifests: Option<String>,
-    /// The store's quota in MiB; derived from the voters' memory if left out.
+    /// The store's quota in MiB. The default is derived from the voters' memory.
     #[serde(default, rename = "storeMiB", skip_serializing_if = "Option::is_none")]
     pub store_mib: Option<u32>,
-    /// The most machines that vote in the store; three, and five from five machines on, if left out.
+    /// Maximum number of Raft voters. Defaults to three, or five in clusters of five or more machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voters: Option<u32>,
-    /// base64 of Ed25519 public keys, 32 bytes each.
+    /// Ed25519 public keys trusted to sign OS images: 32 bytes each, base64-encoded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrade_keys: Vec<String>,
-    /// `privileged` (if left out), `baseline` or `restricted`.
+    /// Pod Security level for namespaces that set none: `privileged` (default), `baseline` or `restricted`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_security: Option<String>,
-    /// `https://kubernetes.default.svc.cluster.local` if left out.
+    /// Issuer URL of ServiceAccount tokens. Defaults to `https://kubernetes.default.svc.cluster.local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// Further names and addresses for the API's certificate, as `api.example.com`.
+    /// Additional DNS names and IP addresses for the API server certificate, such as `api.example.com`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
-    /// `external` if a cloud's controller-manager runs in the cluster.
+    /// Set to `external` if a cloud-controller-manager runs in the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud_provider: Option<String>,
     /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over; 5 to 3600.
@@ -113,23 +113,23 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// `netboot:`
+/// Network boot server settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Netboot {
-    /// What blank machines are told once they are approved; `install` is needed.
+    /// Settings that network-booted machines receive once approved. `install` is required.
     pub machine: Machine,
 }
 
-/// One of `registries:`
+/// Settings of one container registry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Registry {
     /// The host in image references, or `*` for mirrors of every registry without an entry.
     pub host: String,
-    /// Asked before the host.
+    /// Mirrors to try before the registry itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
     /// Use only the mirrors, never the host itself.
@@ -146,35 +146,35 @@ pub struct Registry {
     pub insecure_skip_verify: Option<bool>,
 }
 
-/// One of `imageSignatures:`
+/// A signature verification rule for container images.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ImageSignatures {
-    /// `*`, a registry, or a path in one, as `docker.io/library`. The longest that fits an image counts.
+    /// `*`, a registry, or a repository prefix such as `docker.io/library`. The longest match wins.
     pub images: String,
-    /// Public keys in PEM, as cosign makes them; one of them has to have signed.
+    /// cosign public keys in PEM format. An image must be signed by one of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// Instead of keys: these images need no signature.
+    /// Allow these images without a signature. Mutually exclusive with `keys`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsigned: Option<bool>,
 }
 
-/// One of `registries[].mirrors:`
+/// A registry mirror.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Mirror {
-    /// `http[s]://host[:port][/path]`.
+    /// Mirror URL: `http[s]://host[:port][/path]`.
     pub url: String,
-    /// PEM certificates.
+    /// PEM certificates to trust for this mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// With `password`.
+    /// User name for basic authentication. Requires `password`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub username: Option<String>,
-    /// With `username`.
+    /// Password for basic authentication. Requires `username`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
     /// Accept any TLS certificate from this mirror.
@@ -191,12 +191,12 @@ impl std::fmt::Debug for Mirror {
     }
 }
 
-/// `timings:`
+/// Timeout scaling for slow machines.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Timings {
-    /// 1 to 100.
+    /// Multiplier for timeouts and intervals, from 1 to 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub factor: Option<u32>,
 }
@@ -215,17 +215,17 @@ impl Document {
         super::yaml::parse(yaml, &SourceMap::of(yaml))
     }
 
-    /// The document as YAML that [`super::decode`] reads back.
+    /// Serializes the document as YAML that [`super::decode`] can read.
     ///
     /// # Errors
-    /// A value that YAML cannot hold; none of ours is.
+    /// Fails only for a value that YAML cannot represent, which these types do not contain.
     pub fn to_yaml(&self) -> Result<String, WriteError> {
         serde_saphyr::to_string(self).map_err(WriteError)
     }
 }
 
-/// The config for a machine that was booted by one with this config, which is found at `peer`: it joins, as a worker.
-/// None if the config boots nobody.
+/// Derives the config of a network-booted machine from that of its boot server at `peer`. The machine joins as a worker. Returns `None` if
+/// the config does not enable network boot.
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
     let own = Document::from_yaml(yaml).ok()?;
     let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };

@@ -1,4 +1,4 @@
-//! `machine:` as programs use it: disks, the kernel, and what the Node is marked with. Its network is in [`super::network`].
+//! Validated `machine:` section of the config: disks, kernel settings, Node labels and taints. Networking is in [`super::network`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,67 +8,64 @@ use serde::{Deserialize, Serialize};
 use super::Network;
 use crate::hardware::{Drive, DriveKind, matches};
 
-/// What belongs to one machine only. All of it may be left out.
+/// Machine-specific settings, all optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// A DNS label; without it the name comes from DHCP or from the first link's address.
     pub hostname: Option<String>,
-    /// Where a machine that has Podium on no disk puts it.
+    /// Installation target, used if Podium is not yet installed on any disk.
     pub install: Option<Install>,
-    /// The disk that may hold STATE, as `/dev/vda`; without it only the rule for the only disk applies.
+    /// The disk that may hold STATE, such as `/dev/vda`. If unset, only the single-disk rule applies.
     pub state_disk: Option<String>,
-    /// How STATE is encrypted when it is made.
+    /// Encryption settings, applied when STATE is created.
     pub encryption: Option<Encryption>,
-    /// More disks, for pods.
+    /// Additional disks for pod volumes.
     pub disks: Vec<Storage>,
     /// Links, addresses and name servers.
     pub network: Network,
-    /// Time servers (names or addresses), tried in order; empty means those that DHCP names.
+    /// NTP servers (hostnames or addresses), tried in order. If empty, those from DHCP are used.
     pub time_servers: Vec<String>,
-    /// Kernel parameters by their files below `/proc/sys`.
+    /// Kernel parameters, keyed by path under `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,
-    /// Kernel modules to be loaded, with `_` for `-`.
+    /// Kernel modules to load, with `-` normalized to `_`.
     pub modules: Vec<String>,
-    /// PEM: authorities that are trusted beside the public ones.
+    /// PEM CA certificates to trust in addition to the public roots.
     pub certificates: Option<String>,
-    /// The way to registries.
+    /// HTTP proxy for reaching registries.
     pub proxy: Option<Proxy>,
-    /// Of its Node.
+    /// Node labels.
     pub labels: BTreeMap<String, String>,
-    /// The same.
+    /// Node taints.
     pub taints: Vec<Taint>,
 }
 
-/// Where Podium is installed.
+/// Installation settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Install {
-    /// Which disks may be taken.
+    /// Selector for candidate disks.
     pub disk: DriveMatch,
-    /// Whether one may be that holds data.
+    /// Whether a disk that holds data may be overwritten.
     pub wipe: bool,
     /// The URL of the image, for a machine that was booted over the network and has fetched its config.
     pub image: Option<String>,
 }
 
-/// Which disks are meant: those of which all is true that is said.
+/// Disk selector. A disk must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveMatch {
-    /// A glob.
+    /// Glob for the device path.
     pub path: Option<String>,
-    /// A glob.
+    /// Glob for the model.
     pub model: Option<String>,
-    /// A glob.
+    /// Glob for the serial number.
     pub serial: Option<String>,
-    /// What it is.
     pub kind: Option<DriveKind>,
-    /// The least that it has.
     pub bytes_min: Option<u64>,
-    /// The most.
     pub bytes_max: Option<u64>,
 }
 
 impl DriveMatch {
-    /// Whether this one is meant.
+    /// Returns true if the selector matches the drive.
     pub fn means(&self, drive: &Drive) -> bool {
         fits(self.path.as_deref(), &drive.path)
             && fits(self.model.as_deref(), &drive.model)
@@ -83,37 +80,37 @@ pub(super) fn fits(glob: Option<&str>, text: &str) -> bool {
     glob.is_none_or(|glob| matches(glob, text))
 }
 
-/// What opens STATE; see [`crate::sealing`].
+/// Unlock methods of an encrypted STATE; see [`crate::sealing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
     /// The public half of the administrator's recovery key.
     pub recovery_key: [u8; 32],
-    /// Whether the TPM does, too. Otherwise every boot waits for the administrator.
+    /// Whether the TPM can also unlock STATE. If not, every boot waits for the administrator.
     pub tpm: bool,
 }
 
 /// A disk that is mounted as `/var/mnt/<name>`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Storage {
-    /// A DNS label, by which the disk is known again.
+    /// A DNS label that identifies the disk on later boots.
     pub name: String,
-    /// Which blank disks may be taken for it.
+    /// Selector for the blank disks that may be used.
     pub disk: DriveMatch,
-    /// Whether it is given to volumes of the class `local`.
+    /// Whether the disk holds volumes of the `local` StorageClass.
     pub volumes: bool,
 }
 
 impl Storage {
-    /// Below which each is mounted, by its name.
+    /// Parent directory of the data disks' mount points.
     pub const FOLDER: &str = "/var/mnt";
 }
 
-/// A proxy for HTTP and HTTPS. Its `Debug` form does not show it: a password may be in its URL.
+/// HTTP and HTTPS proxy. `Debug` omits the URL, which may contain a password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxy {
     /// `http://[name:password@]host:port`.
     pub url: String,
-    /// Hosts, domains and networks that are asked directly.
+    /// Hosts, domains and networks that bypass the proxy.
     pub except: Vec<String>,
 }
 
@@ -123,12 +120,12 @@ impl fmt::Debug for Proxy {
     }
 }
 
-/// What keeps pods away that do not tolerate it.
+/// A Node taint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taint {
-    /// As of a label.
+    /// Has the syntax of a label key.
     pub key: String,
-    /// As of a label; may be empty.
+    /// Has the syntax of a label value; may be empty.
     pub value: String,
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
     pub effect: String,

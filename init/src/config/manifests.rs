@@ -1,7 +1,6 @@
-//! What a cluster is to run as soon as it exists: objects of its API, written as for `kubectl apply`.
+//! Bootstrap manifests: API objects to create in a new cluster, in the format of `kubectl apply`.
 //!
-//! PID 1 only looks whether the text can be meant: what an object may hold is the API's business, and the node's that
-//! makes them.
+//! PID 1 checks only the basic structure. The node creates the objects, and the API server validates them.
 
 use std::fmt;
 
@@ -11,29 +10,26 @@ use serde::{Deserialize, Serialize};
 use super::source_map::SourceMap;
 use super::yaml;
 
-/// Together with the rest of the config they have to fit a frame of the control socket.
+/// The manifests and the rest of the config must fit in one control socket frame.
 pub const BYTES_MAX: usize = 512 << 10;
-/// All of them are taken over at once.
+/// Limits the number of documents, which are all imported at once.
 pub const DOCUMENTS_MAX: usize = 1000;
 
-/// YAML documents, one behind the other. The `Debug` form does not show them: Secrets may be among them.
+/// Multi-document YAML. `Debug` omits the contents, which may include Secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifests(String);
 
 impl Manifests {
-    /// Reads every document as `T`; empty ones are left out.
-    ///
-    /// # Errors
-    /// What is wrong, and where in the text.
+    /// Deserializes every non-empty document as `T`. An error gives the cause and its position.
     pub fn documents<T: DeserializeOwned>(&self) -> Result<Vec<T>, String> {
-        // YAML 1.2, as the API reads it: `y` and `on` are texts.
+        // YAML 1.2, as in the API server: `y` and `on` are strings.
         let options = serde_saphyr::options! { strict_booleans: true };
         serde_saphyr::from_multiple_with_options(&self.0, options).map_err(|error| {
             format!("in the manifests, {}", yaml::problem(&error, &SourceMap::of(&self.0)))
         })
     }
 
-    /// The manifests in a text, if every document names an object.
+    /// Parses manifests and checks that every document identifies an object.
     pub(super) fn read(text: String) -> Result<Self, String> {
         if text.len() > BYTES_MAX {
             return Err(format!("must have at most {BYTES_MAX} bytes, found {}", text.len()));
@@ -59,7 +55,7 @@ impl fmt::Debug for Manifests {
     }
 }
 
-/// What every object has.
+/// The fields that identify an API object.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ObjectHeader {
@@ -84,7 +80,7 @@ impl ObjectHeader {
         } else if self.kind.as_deref() == Some("List") {
             Some("is a List: write its items as documents of their own")
         } else if is_missing(name) {
-            // A generated name would be another one at every attempt.
+            // A generated name would differ on every retry.
             Some("has no metadata.name")
         } else {
             None

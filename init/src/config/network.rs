@@ -1,4 +1,4 @@
-//! `machine.network:` as programs use it, and which of a machine's ports each of its links means.
+//! Validated `machine.network:` section of the config, and assignment of NICs to the configured links.
 
 use std::net::IpAddr;
 
@@ -10,48 +10,45 @@ use super::Cidr;
 use super::machine::fits;
 use crate::hardware::NetworkPort;
 
-/// How the machine is connected.
+/// A machine's network configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// In the order in which their routes win. Without any, every port asks a DHCP server.
+    /// Links in order of route priority. If empty, every NIC uses DHCP.
     pub links: Vec<Link>,
-    /// DNS servers, in order; without any, those that DHCP names.
+    /// DNS servers, in order. If empty, those from DHCP are used.
     pub nameservers: Vec<IpAddr>,
 }
 
-/// One link.
+/// A configured network interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// What a bond or a VLAN is called. A port keeps the kernel's name; this one is for VLANs to name it by, and may be empty.
+    /// Name of a bond or VLAN. A NIC keeps its kernel name, so for a NIC this is only an optional alias for VLANs to refer to.
     pub name: String,
-    /// What it is made of.
     pub kind: LinkKind,
-    /// What it is given.
     pub addressing: Addressing,
 }
 
-/// What a link is made of.
+/// Type of a network interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkKind {
-    /// The first port that is meant.
+    /// The first NIC that matches the selector.
     Port(PortMatch),
-    /// All ports that are.
+    /// A bond of all matching NICs.
     Bond {
-        /// How it uses them.
         mode: BondMode,
-        /// At least one.
+        /// NIC selectors; never empty.
         ports: Vec<PortMatch>,
     },
-    /// The frames of another link that have a tag.
+    /// A tagged VLAN on another link.
     Vlan {
         /// 1 to 4094.
         id: u16,
-        /// Its place among the links, which is before this one.
+        /// Index of the parent link, which precedes this one.
         parent: usize,
     },
 }
 
-/// Which ports are meant: those of which all is true that is said. Each is a glob.
+/// NIC selector. Each field is a glob, and a NIC must match all that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMatch {
     /// See [`NetworkPort::name`].
@@ -64,14 +61,14 @@ pub struct PortMatch {
     pub pci: Option<String>,
 }
 
-/// What a link is given.
+/// IP configuration of a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addressing {
-    /// Whether it asks a DHCPv4 server.
+    /// Whether to use DHCPv4.
     pub dhcp: bool,
-    /// Fixed addresses, with their prefixes.
+    /// Static addresses with prefix lengths.
     pub addresses: Vec<Cidr>,
-    /// What is reached through it; a default route is one of them.
+    /// Static routes, including any default route.
     pub routes: Vec<StaticRoute>,
     /// In bytes.
     pub mtu: Option<u32>,
@@ -87,7 +84,7 @@ impl PortMatch {
 }
 
 impl Network {
-    /// The ports of each link, in the links' order. A port belongs to the first link that means it.
+    /// Returns the NICs of each link, in link order. A NIC goes to the first link that selects it.
     pub fn assign<'a>(&self, ports: &'a [NetworkPort]) -> Vec<Vec<&'a NetworkPort>> {
         let mut free: Vec<&NetworkPort> = ports.iter().collect();
         let of = |link: &Link| {
@@ -102,13 +99,13 @@ impl Network {
         self.links.iter().map(of).collect()
     }
 
-    /// The first link that this machine has no port for, and what it has.
+    /// Returns an error message for the first link that matches no NIC, listing the available NICs.
     pub fn lack(&self, ports: &[NetworkPort]) -> Option<String> {
         let mut links = self.links.iter().zip(self.assign(ports));
         let at = links.position(|(link, its)| {
             its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })
         })?;
         let all: Vec<String> = ports.iter().map(ToString::to_string).collect();
-        Some(format!("machine.network.links[{at}]: means no port; there are {}", all.join(", ")))
+        Some(format!("machine.network.links[{at}]: matches no NIC; available: {}", all.join(", ")))
     }
 }

@@ -1,16 +1,16 @@
-//! A map between field paths and positions in a YAML file.
+//! Source map between field paths and positions in a YAML file.
 //!
-//! The deserializer reports positions and the checks report fields; an error message needs both. After a syntax error, the outline
-//! covers the text before it.
+//! The deserializer reports positions and validation reports fields; an error message needs both. After a syntax error, the map covers the
+//! text before it.
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 /// Line and column, both from 1.
 pub(super) type Position = (u32, u32);
 
-/// No field has a longer path. The outline ends at one, so that its size stays proportional to the file's.
+/// Longer than any valid field path. Parsing stops at a longer path, so that the map's size stays proportional to the file's.
 const PATH_BYTES_MAX: usize = 400;
-/// No config has more keys and values.
+/// More keys and values than any valid config has.
 const ENTRIES_MAX: usize = 50_000;
 
 /// The keys and values of a file, in order.
@@ -37,7 +37,7 @@ enum Kind {
     Empty,
 }
 
-/// What an open collection expects next.
+/// The next token that an open collection expects.
 enum ExpectedToken {
     Key,
     Value { path: String },

@@ -1,4 +1,4 @@
-//! Golden messages: what a person reads on the console when the config is wrong.
+//! Machine config tests, including the exact validation messages shown on the console.
 
 use super::*;
 
@@ -46,7 +46,7 @@ fn replaced(from: &str, to: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_full_document_is_read() {
+fn complete_config_is_decoded() {
     let config = decode(GOOD).expect("a good document");
     assert_eq!(config.cluster.token.as_bytes().len(), 16);
     assert_eq!(config.cluster.pod_cidr.to_string(), "10.244.0.0/16");
@@ -74,7 +74,7 @@ fn secrets_do_not_show_in_debug_output() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_place() {
+fn unknown_key_error_has_path_and_line() {
     assert_eq!(
         replaced("  hostname: one\n", "  hostnam: one\n"),
         [
@@ -85,7 +85,7 @@ fn an_unknown_key_is_named_with_its_place() {
 }
 
 #[test]
-fn an_unknown_key_in_a_list_is_named_with_its_index() {
+fn unknown_key_error_in_list_has_index() {
     assert_eq!(
         replaced("        username: podium\n", "        user: podium\n"),
         [
@@ -95,7 +95,7 @@ fn an_unknown_key_in_a_list_is_named_with_its_index() {
 }
 
 #[test]
-fn an_unknown_key_at_the_top_is_named() {
+fn unknown_top_level_key_is_reported() {
     assert_eq!(
         replaced("timings:\n", "timing:\n"),
         [
@@ -105,7 +105,7 @@ fn an_unknown_key_at_the_top_is_named() {
 }
 
 #[test]
-fn a_missing_key_is_named_with_its_parent() {
+fn missing_key_error_includes_parent_path() {
     assert_eq!(
         replaced("  token: AAECAwQFBgcICQoLDA0ODw\n", ""),
         ["cluster.token (line 3): is missing"]
@@ -113,7 +113,7 @@ fn a_missing_key_is_named_with_its_parent() {
 }
 
 #[test]
-fn a_short_token_is_refused_without_being_shown() {
+fn short_token_is_rejected_without_leaking_it() {
     assert_eq!(
         replaced("AAECAwQFBgcICQoLDA0ODw", "AAECAwQFBgcICQoLDA0O"),
         ["cluster.token (line 5): must hold at least 128 bits, found 120"]
@@ -121,7 +121,7 @@ fn a_short_token_is_refused_without_being_shown() {
 }
 
 #[test]
-fn a_value_of_the_wrong_type_is_named() {
+fn wrong_type_error_names_field() {
     assert_eq!(
         replaced("expect: 1", "expect: many"),
         ["cluster.expect (line 7): must be a whole number in the field's range, without a unit"]
@@ -141,14 +141,14 @@ fn all_bad_values_are_reported_together() {
             "cluster.name (line 4): must be 1 to 63 lower-case letters, digits and '-', with no '-' at either end, \
              found \"Demo\"",
             "cluster.expect (line 7): must be from 0 to 7, found 8",
-            "machine.state.disk (line 10): must be a disk as /dev/vda, found \"vda\"",
+            "machine.state.disk (line 10): must be a disk path such as /dev/vda, found \"vda\"",
             "registries[0].mirrors[0].password (line 18): is missing: username and password go together",
         ]
     );
 }
 
 #[test]
-fn overlapping_ranges_are_refused() {
+fn overlapping_pod_and_service_cidrs_are_rejected() {
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.64.0.0/10\n"),
         ["cluster.serviceCIDR (line 3): 10.96.0.0/16 overlaps podCIDR 10.64.0.0/10"]
@@ -162,7 +162,7 @@ fn overlapping_ranges_are_refused() {
 }
 
 #[test]
-fn other_machines_are_listed_by_address() {
+fn peers_must_be_ip_addresses() {
     let listed =
         |peers: &str| GOOD.replace("  expect: 1\n", &format!("  expect: 3\n  peers: {peers}\n"));
     let config = decode(&listed("[10.0.2.11, \"10.0.2.12:7000\", \"fd00::1\"]")).expect("a config");
@@ -171,15 +171,15 @@ fn other_machines_are_listed_by_address() {
     assert_eq!(
         problems(&listed("[10.0.2.11, n2, 0.0.0.0, \"10.0.2.12:0\"]")),
         [
-            "cluster.peers[1] (line 8): must be a machine's address as 10.0.2.11 or 10.0.2.11:6444, found \"n2\"",
-            "cluster.peers[2] (line 8): must be a machine's address as 10.0.2.11 or 10.0.2.11:6444, found \"0.0.0.0\"",
-            "cluster.peers[3] (line 8): must be a machine's address as 10.0.2.11 or 10.0.2.11:6444, found \"10.0.2.12:0\"",
+            "cluster.peers[1] (line 8): must be a machine's address such as 10.0.2.11 or 10.0.2.11:6444, found \"n2\"",
+            "cluster.peers[2] (line 8): must be a machine's address such as 10.0.2.11 or 10.0.2.11:6444, found \"0.0.0.0\"",
+            "cluster.peers[3] (line 8): must be a machine's address such as 10.0.2.11 or 10.0.2.11:6444, found \"10.0.2.12:0\"",
         ]
     );
 }
 
 #[test]
-fn the_store_has_a_limit_that_can_be_set() {
+fn store_quota_is_configurable() {
     let large = GOOD.replace("  expect: 1\n", "  expect: 1\n  storeMiB: 512\n");
     let limit = |yaml| decode(yaml).expect("a good document").cluster.store_mib;
     assert_eq!((limit(GOOD), limit(&large)), (None, Some(512)));
@@ -190,7 +190,7 @@ fn the_store_has_a_limit_that_can_be_set() {
 }
 
 #[test]
-fn the_most_voters_are_an_odd_number_or_left_to_the_cluster() {
+fn voter_limit_is_optional_and_must_be_odd() {
     let five = GOOD.replace("  expect: 1\n", "  expect: 1\n  voters: 5\n");
     let most = |yaml| decode(yaml).expect("a good document").cluster.voters;
     assert_eq!((most(GOOD), most(&five)), (None, Some(5)));
@@ -203,7 +203,7 @@ fn the_most_voters_are_an_odd_number_or_left_to_the_cluster() {
 }
 
 #[test]
-fn names_of_the_api_and_a_cloud_are_checked_and_need_the_fourth_level() {
+fn api_names_and_cloud_provider_are_validated_and_need_level_4() {
     let with = |line: &str| GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  {line}\n"));
     let named = decode(&with("apiNames: [api.example.com, 'fd00::1']")).expect("a good document");
     assert_eq!((named.cluster.api_names.len(), named.level), (2, 4));
@@ -215,7 +215,7 @@ fn names_of_the_api_and_a_cloud_are_checked_and_need_the_fourth_level() {
 }
 
 #[test]
-fn issuer_of_tokens_is_a_url_or_the_usual_one() {
+fn token_issuer_is_optional_and_must_be_url() {
     let with = |issuer: &str| format!("  expect: 1\n  issuer: {issuer}\n");
     let issuer = |yaml: &str| decode(yaml).expect("a good document").cluster.issuer;
     let named = GOOD.replace("  expect: 1\n", &with("https://tokens.example.com/demo"));
@@ -230,7 +230,7 @@ fn issuer_of_tokens_is_a_url_or_the_usual_one() {
 }
 
 #[test]
-fn whoever_signs_images_is_named_by_a_whole_key() {
+fn upgrade_keys_must_be_complete_public_keys() {
     let key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     let with = |keys: &str| {
         GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  upgradeKeys: [{keys}]\n"))
@@ -246,7 +246,7 @@ fn whoever_signs_images_is_named_by_a_whole_key() {
 }
 
 #[test]
-fn only_a_config_that_older_programs_refuse_is_of_a_higher_level() {
+fn config_level_rises_only_with_newer_fields() {
     let with = |level: &str| {
         decode(&GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  podSecurity: {level}\n")))
             .expect("a good document")
@@ -264,7 +264,7 @@ fn only_a_config_that_older_programs_refuse_is_of_a_higher_level() {
 }
 
 #[test]
-fn the_overlay_is_one_of_three_and_encrypted_unless_told_otherwise() {
+fn overlay_is_validated_and_defaults_to_wireguard() {
     let overlay = |line: &str| {
         let yaml = GOOD.replace("  expect: 1\n", &format!("  expect: 1\n{line}"));
         decode(&yaml).expect("a good document").cluster.overlay
@@ -280,7 +280,7 @@ fn the_overlay_is_one_of_three_and_encrypted_unless_told_otherwise() {
 }
 
 #[test]
-fn the_example_is_a_good_config() {
+fn example_config_is_valid() {
     let config = decode(include_str!("../../../examples/machine.yaml")).expect("a good document");
     let objects: Vec<serde::de::IgnoredAny> =
         config.cluster.manifests.documents().expect("documents");
@@ -288,7 +288,7 @@ fn the_example_is_a_good_config() {
 }
 
 #[test]
-fn manifests_are_read_as_documents_and_name_what_is_wrong() {
+fn manifests_are_parsed_and_errors_reported() {
     let with = |text: &str| {
         let lines: String = text.lines().map(|line| format!("    {line}\n")).collect();
         GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  manifests: |\n{lines}"))
@@ -313,7 +313,7 @@ fn manifests_are_read_as_documents_and_name_what_is_wrong() {
 }
 
 #[test]
-fn an_address_and_dhcp_exclude_each_other() {
+fn static_address_and_dhcp_are_mutually_exclusive() {
     assert_eq!(
         replaced("    gateway: 10.0.2.2\n", "    gateway: 10.0.2.2\n    dhcp: true\n"),
         ["machine.network (line 11): has both dhcp: true and an address: choose one"]
@@ -328,12 +328,12 @@ fn malformed_yaml_is_one_problem_with_a_line() {
 }
 
 #[test]
-fn an_empty_document_is_a_problem() {
+fn empty_document_is_rejected() {
     assert_eq!(problems("").len(), 1);
 }
 
 #[test]
-fn a_written_document_reads_back() {
+fn document_round_trips_through_yaml() {
     let manifests = include_str!("../../../examples/redis.yaml");
     let document = document::Document {
         api_version: API_VERSION.to_owned(),
@@ -374,7 +374,7 @@ fn a_written_document_reads_back() {
 }
 
 #[test]
-fn a_config_survives_the_control_socket() {
+fn config_round_trips_through_postcard() {
     let config = decode(GOOD).expect("a good document");
     let bytes = postcard::to_allocvec(&config).expect("encodes");
     assert_eq!(postcard::from_bytes::<MachineConfig>(&bytes).expect("decodes"), config);

@@ -1,4 +1,4 @@
-//! From what was written to what is meant: checks every value of a [`Document`] and reports all that are wrong.
+//! Machine config validation: converts a [`Document`] to validated values and reports every invalid one.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
@@ -26,21 +26,21 @@ const P256_HEADER: [u8; 26] = [
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 const P256_POINT_BYTES: usize = 65;
-/// A pod network smaller than this has no room for two nodes; one wider than /8 cannot be meant.
+/// A smaller pod CIDR cannot hold two nodes, and one wider than /8 is assumed to be an error.
 const POD_PREFIXES: std::ops::RangeInclusive<u8> = 8..=23;
-/// Room for the fixed addresses (.1 and .10) and some services; one wider than /8 cannot be meant.
+/// The Service CIDR must hold the reserved addresses (.1 and .10) and some Services. Wider than /8 is assumed to be an error.
 const SERVICE_PREFIXES: std::ops::RangeInclusive<u8> = 8..=26;
-/// More machines than this never form one cluster at once: only voters wait for each other.
+/// Only voters take part in bootstrapping, so no more machines than this ever wait for each other.
 const EXPECT_MAX: u32 = 7;
-/// Detecting a silent node takes almost the minimum; more than an hour was not meant in seconds.
+/// Detecting an unresponsive node takes almost the minimum. More than an hour suggests a wrong unit.
 const NODE_EVICTION_SECONDS_RANGE: [u32; 2] = [5, 3600];
-/// Less does not hold what a cluster of a few machines makes for itself and its events; more than 4 GiB was not meant in MiB.
+/// The minimum holds a small cluster's system objects and Events. More than 4 GiB suggests a wrong unit.
 const STORE_MIB_RANGE: [u32; 2] = [8, 4096];
-/// Each write waits for more than half of the voters, and seven bear three deaths at once.
+/// Every write waits for a majority of voters, and seven already tolerate three simultaneous failures.
 const VOTERS_MAX: u32 = 7;
-/// Whoever lists more has no list of machines.
+/// A longer peer list is assumed to be an error.
 const PEERS_MAX: usize = 32;
-/// Slower than this is a typing error rather than an emulator.
+/// A larger factor is more likely a typo than a slow emulator.
 const TIMING_FACTOR_MAX: u32 = 100;
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
@@ -59,14 +59,14 @@ const NEVER_EMPTY: [&str; 10] = [
     "*machine.network.links*.bond.links?*",
 ];
 
-/// Where a config comes from, which decides how [`Validator::problem_if_new`] reports.
+/// Origin of a config, which determines how [`Validator::problem_if_new`] reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     New,
     Stored,
 }
 
-/// OpenID Connect Discovery, 4: a URL by https with a host, without query and fragment.
+/// OpenID Connect Discovery, section 4: an https URL with a host and no query or fragment.
 fn is_issuer(text: &str) -> bool {
     let rest = text.strip_prefix("https://").unwrap_or_default();
     let is_plain = |c: char| c.is_ascii_graphic() && !"?#\"\\<>".contains(c);
@@ -77,7 +77,7 @@ fn is_p256(der: &[u8]) -> bool {
     der.len() == P256_HEADER.len().saturating_add(P256_POINT_BYTES) && der.starts_with(&P256_HEADER)
 }
 
-/// Collects problems while the values are read; a value that is wrong is replaced by something harmless.
+/// Collects validation errors. Invalid values are replaced with harmless placeholders so that validation can continue.
 struct Validator<'a> {
     outline: &'a SourceMap,
     problems: Vec<Problem>,
@@ -85,7 +85,7 @@ struct Validator<'a> {
     warnings: Vec<Problem>,
     /// The pod and Service ranges with their field names, once `cluster` is checked.
     cluster_ranges: Vec<(&'static str, Cidr)>,
-    /// Whether programs before level 6 would refuse or misread how something is written.
+    /// Whether the config uses a notation that releases before level 6 would reject or misread.
     has_level_6_notation: bool,
 }
 
@@ -130,7 +130,7 @@ pub(super) fn check(
     }
 }
 
-/// The lowest level whose programs read the document.
+/// Returns the lowest config level that can read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
     if cluster.node_eviction_seconds.is_some()
@@ -225,7 +225,7 @@ impl Validator<'_> {
         }
     }
 
-    /// A DNS label (RFC 1123): what a host, a cluster and an object may be called.
+    /// Validates a DNS label (RFC 1123), as used for host, cluster and object names.
     fn label(&mut self, field: &str, name: &str) {
         let edge =
             |at: Option<char>| at.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
@@ -371,7 +371,7 @@ impl Validator<'_> {
                 self.problem(
                     format!("cluster.peers[{at}]"),
                     format!(
-                        "must be a machine's address as 10.0.2.11 or 10.0.2.11:6444, found {peer:?}"
+                        "must be a machine's address such as 10.0.2.11 or 10.0.2.11:6444, found {peer:?}"
                     ),
                 );
             }
@@ -380,7 +380,7 @@ impl Validator<'_> {
         addresses
     }
 
-    /// The cluster's token, that of its voters, and the one to join by.
+    /// Validates the cluster token, voter token and join token.
     fn tokens(&mut self, cluster: &document::Cluster) -> (Token, Option<Token>, Option<Token>) {
         let token = self.token("cluster.token", &cluster.token);
         let voters = cluster.voter_token.as_ref().map(|it| self.token("cluster.voterToken", it));
@@ -398,7 +398,7 @@ impl Validator<'_> {
         (token, voters, joins)
     }
 
-    /// The reason never repeats the token: it goes to a console that others may read.
+    /// Validates a token. Errors never include it, because they are printed on the console.
     fn token(&mut self, field: &str, text: &str) -> Token {
         let bytes = URL_SAFE_NO_PAD
             .decode(self.normalized(text, text.trim().to_owned()).trim_end_matches('='));
@@ -473,7 +473,7 @@ impl Validator<'_> {
         default
     }
 
-    /// A DNS name or an address.
+    /// Validates a DNS name or IP address.
     fn host(&mut self, field: &str, host: &str) {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':');
         if host.is_empty() || host.len() > 253 || !host.chars().all(plain) {

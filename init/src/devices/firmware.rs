@@ -1,6 +1,6 @@
-//! The firmware's variables by which PID 1 and the boot manager speak (UAPI Boot Loader Interface).
+//! UEFI variables through which PID 1 communicates with the boot manager (UAPI Boot Loader Interface).
 //!
-//! They are mounted only while somebody uses them: what is deleted there can keep a machine from ever booting again.
+//! efivarfs is mounted only while in use, because deleting a variable can make a machine permanently unbootable.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -14,13 +14,13 @@ use crate::modules::{ModuleList, ModuleLoader};
 
 const FIRMWARE: &str = "/sys/firmware/efi";
 const VARIABLES: &str = "/sys/firmware/efi/efivars";
-/// The boot manager's own, behind each name.
+/// Vendor GUID of the boot manager's variables, appended to each name.
 const OWNER: &str = "4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
-/// The firmware's own.
+/// Vendor GUID of the UEFI global variables.
 const GLOBAL: &str = "8be4df61-93ca-11d2-aa0d-00e098032b8c";
-/// What the firmware's menu calls the disk.
+/// Name of the entry in the firmware's boot menu.
 const NAME: &str = "Podium";
-/// Kept without power, for the boot manager and for us.
+/// Non-volatile, with boot service and runtime access.
 const ATTRIBUTES: u32 = 7;
 
 /// Whether the machine was started by UEFI.
@@ -28,12 +28,12 @@ pub(crate) fn is_uefi() -> bool {
     Path::new(FIRMWARE).exists()
 }
 
-/// Has the boot manager start this image when it runs next, and only then.
+/// Makes the boot manager start this image on the next boot only.
 pub(crate) fn boot_once(modules: &mut ModuleLoader, image: &str) -> io::Result<()> {
     with_variables(modules, || write(&variable("LoaderEntryOneShot", OWNER), &utf16(image)))
 }
 
-/// Has the firmware start the boot manager on this partition before it tries anything else, as a medium or the network.
+/// Puts this partition's boot manager first in the UEFI boot order, ahead of removable media and network boot.
 pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> io::Result<()> {
     let option = load_option(partition);
     with_variables(modules, || {
@@ -50,7 +50,7 @@ pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> i
     })
 }
 
-/// `EFI_LOAD_OPTION` (UEFI 2.10, 3.1.3) with a path of a partition in a GPT, a file, and the end (10.3.5).
+/// Builds an `EFI_LOAD_OPTION` (UEFI 2.10, 3.1.3) whose device path has a GPT partition node, a file node and an end node (10.3.5).
 fn load_option(partition: &Partition) -> Vec<u8> {
     const ACTIVE: u32 = 1;
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or_default().to_le_bytes();
@@ -67,12 +67,12 @@ fn load_option(partition: &Partition) -> Vec<u8> {
     [&ACTIVE.to_le_bytes()[..], &length(path.len()), &utf16(NAME), &path].concat()
 }
 
-/// Whether a boot manager has chosen the image. An installed disk has one, and a medium has none.
+/// Returns true if a boot manager started the image. An installed disk has one; installer media do not.
 pub(crate) fn has_boot_manager(modules: &mut ModuleLoader) -> bool {
     is_uefi() && with_variables(modules, || read(&variable("LoaderEntrySelected", OWNER))).is_ok()
 }
 
-/// The id of the partition that the boot manager was started from, if there was a boot manager.
+/// Returns the UUID of the partition that the boot manager was loaded from, if any.
 pub(crate) fn loader_partition(modules: &mut ModuleLoader) -> Option<String> {
     let value = with_variables(modules, || read(&variable("LoaderDevicePartUUID", OWNER))).ok()?;
     let letters = value.as_chunks::<2>().0;
@@ -94,10 +94,10 @@ fn read(variable: &Path) -> io::Result<Vec<u8>> {
 
 fn write(variable: &Path, value: &[u8]) -> io::Result<()> {
     if let Ok(old) = File::open(variable) {
-        // The kernel protects variables from being deleted by mistake.
+        // Clear the immutable flag, which the kernel sets to prevent accidental deletion.
         ioctl_setflags(&old, IFlags::empty())?;
     }
-    // A variable is written whole, or not at all.
+    // A variable must be set in a single write.
     let value = [&ATTRIBUTES.to_le_bytes(), value].concat();
     let mut file = File::options().write(true).create(true).truncate(false).open(variable)?;
     match file.write(&value)? {
@@ -110,7 +110,7 @@ fn with_variables<T>(
     modules: &mut ModuleLoader,
     work: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    // If it cannot be loaded, it cannot be mounted, which says the same.
+    // Ignore load errors: the mount below then fails.
     modules.load_list(ModuleList::Variables);
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("efivarfs", VARIABLES, "efivarfs", flags, None)?;

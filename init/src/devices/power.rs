@@ -1,11 +1,11 @@
-//! The power button.
+//! ACPI power button, read through evdev.
 
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 
-/// `struct input_event` on 64-bit machines: two times of 8 bytes, type, code, value.
+/// Size of `struct input_event` on 64-bit machines: two 8-byte time fields, type, code and value.
 const EVENT_BYTES: usize = 24;
 const EV_KEY: u16 = 1;
 const KEY_POWER: u16 = 116;
@@ -17,7 +17,7 @@ pub(crate) struct PowerButton {
 }
 
 impl PowerButton {
-    /// All that are there.
+    /// Opens all power buttons.
     pub(crate) fn find() -> Vec<Self> {
         let folders = fs::read_dir("/sys/class/input").into_iter().flatten().flatten();
         folders
@@ -40,7 +40,7 @@ impl PowerButton {
             .collect()
     }
 
-    /// Whether the key went down since the last call.
+    /// Returns true if the button was pressed since the last call.
     pub(crate) fn pressed(&mut self) -> bool {
         let mut buffer = [0u8; EVENT_BYTES * 16];
         let mut pressed = false;
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_power_key_going_down_counts() {
+    fn only_power_key_press_is_detected() {
         assert!(is_power_down(&event(EV_KEY, KEY_POWER, 1)));
         assert!(!is_power_down(&event(EV_KEY, KEY_POWER, 0)));
         assert!(!is_power_down(&event(EV_KEY, 30, 1)));

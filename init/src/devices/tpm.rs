@@ -1,7 +1,8 @@
-//! The TPM, which keeps a secret for images that one key has signed ([`podium_init::sealing`]).
+//! Minimal TPM 2.0 client that seals a secret to all images signed by one key ([`podium_init::sealing`]).
 //!
-//! Eleven commands of "Trusted Platform Module Library", part 3, written out: the libraries that know more link C, or only do what
-//! [`sized`] does. What was loaded goes when the device is closed. The secret is not encrypted on its way (docs/secure-boot.md).
+//! It encodes eleven commands from "Trusted Platform Module Library", part 3, directly, because existing libraries either link C code or
+//! offer little more than [`sized`]. Loaded objects are flushed when the device is closed. The secret is not encrypted in transit to the
+//! TPM (docs/secure-boot.md).
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -12,15 +13,15 @@ use base64::engine::general_purpose::STANDARD;
 use podium_init::sealing::{self, sha256};
 use serde::{Deserialize, Serialize};
 
-/// With the kernel's resource manager.
+/// TPM device that goes through the kernel's resource manager.
 const DEVICE: &str = "/dev/tpmrm0";
-/// Where systemd's stub leaves the image's section `.pcrsig`.
+/// Path at which systemd's stub exposes the image's `.pcrsig` section.
 const SIGNATURE: &str = "/.extra/tpm2-pcr-signature.json";
 
-/// A command's code, and its name for people.
+/// A command code and its description for error messages.
 type Command = (u32, &'static str);
 const CREATE_PRIMARY: Command =
-    (0x131, "to make its own key (is it owned? clear it in the firmware)");
+    (0x131, "to create its storage key (if the TPM has an owner, clear it in the firmware setup)");
 const CREATE: Command = (0x153, "to seal");
 const LOAD: Command =
     (0x157, "the sealed secret: another TPM has sealed it, or this one was cleared");
@@ -30,52 +31,52 @@ const POLICY_AUTHORIZE: Command = (0x16a, "the signed policy");
 const START_SESSION: Command = (0x176, "a session");
 const VERIFY_SIGNATURE: Command =
     (0x177, "the image's signature: what has booted is not what was signed");
-const POLICY_PCR: Command = (sealing::POLICY_PCR, "to look at what has booted");
-const EXTEND: Command = (0x182, "to note that the boot is over");
-const POLICY_DIGEST: Command = (0x189, "to tell the policy");
+const POLICY_PCR: Command = (sealing::POLICY_PCR, "to evaluate the PCR policy");
+const EXTEND: Command = (0x182, "to extend the PCR");
+const POLICY_DIGEST: Command = (0x189, "to return the policy digest");
 
 const OWNER: u32 = 0x4000_0001;
 const NOBODY: u32 = 0x4000_0007;
-/// The session of an empty password.
+/// Handle of the password session, used with an empty password.
 const PASSWORD: u32 = 0x4000_0009;
 const SHA256: [u8; 2] = [0, 0x0b];
 const NULL: [u8; 2] = [0, 0x10];
 const EMPTY: [u8; 2] = [0, 0];
-/// No outside information, and no registers, in what a new object says of its making.
+/// Empty outside info and PCR selection for a new object's creation data.
 const UNRECORDED: [u8; 6] = [0; 6];
 
-/// The storage key of "TCG TPM v2.0 Provisioning Guidance": P-256, with AES-128 in CFB. The TPM makes the same one each time.
+/// Storage key template from "TCG TPM v2.0 Provisioning Guidance": P-256 with AES-128-CFB. The TPM derives the same key every time.
 const STORAGE_KEY: [u8; 26] = [
     0, 0x23, 0, 0x0b, 0, 3, 4, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
     0,
 ];
-/// Sealed data that stays in this TPM, and is given for its policy alone.
+/// Template for sealed data that is fixed to this TPM and released only by policy.
 const SEALED_DATA: [u8; 8] = [0, 8, 0, 0x0b, 0, 0, 4, 0x12];
-/// A key of RSA with 2048 bits and the usual exponent, up to its modulus.
+/// Public area of an RSA-2048 key with the default exponent, excluding the modulus.
 const SIGNING_KEY: [u8; 20] =
     [0, 1, 0, 0x0b, 0, 6, 0, 0x40, 0, 0, 0, 0x10, 0, 0x10, 8, 0, 0, 0, 0, 0];
 const RSASSA: [u8; 2] = [0, 0x14];
 
-/// Why the TPM does not do it.
+/// Error from a TPM operation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TpmError {
     #[error("the machine has no TPM 2.0")]
     Absent,
     #[error("the image is not signed for a TPM, or was not started by UEFI")]
     Unsigned,
-    #[error("talking to the TPM")]
+    #[error("communicating with the TPM")]
     Device(#[from] io::Error),
     #[error("the TPM refuses {what} (code {code:#x})")]
     Refused { what: &'static str, code: u32 },
-    #[error("the TPM's answer is cut short")]
+    #[error("the TPM's response is truncated")]
     Short,
 }
 
-/// A secret as the TPM has wrapped it: `TPM2B_PRIVATE` and `TPM2B_PUBLIC`.
+/// A TPM-sealed secret: `TPM2B_PRIVATE` and `TPM2B_PUBLIC`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SealedSecret(Vec<u8>);
 
-/// The TPM, opened.
+/// An open TPM device.
 pub(crate) struct Tpm {
     device: File,
     /// The file with the public key that signs images.
@@ -96,7 +97,7 @@ impl Tpm {
         }
     }
 
-    /// Wraps a secret for all images of this one's signer, and shows that this one gets it back.
+    /// Seals a secret to all images from the running image's signer, and verifies that the running image can unseal it.
     pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<SealedSecret, TpmError> {
         let authorized =
             sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer(&self.signer)?)]);
@@ -110,13 +111,13 @@ impl Tpm {
         self.unseal_below(parent, &sealed).map(|_| sealed)
     }
 
-    /// The secret, if this boot is of a signed image and [`Tpm::close`] was not said.
+    /// Unseals the secret. Works only if a signed image was booted and [`Tpm::close`] has not been called.
     pub(crate) fn unseal(&mut self, sealed: &SealedSecret) -> Result<Vec<u8>, TpmError> {
         let parent = self.storage_key()?;
         self.unseal_below(parent, sealed)
     }
 
-    /// From now on, and until the next boot, nothing is unsealed: whatever a config lets run may be anybody's.
+    /// Blocks unsealing until the next boot, because code started from a config is untrusted.
     pub(crate) fn close(&mut self) -> Result<(), TpmError> {
         self.extend(&sha256(&[b"podium: STATE is open"]))
     }
@@ -134,7 +135,7 @@ impl Tpm {
         Ok(take_sized(answer.get(4..).unwrap_or_default())?.0.to_vec())
     }
 
-    /// A session which has shown that the signer vouches for what has booted.
+    /// Starts a policy session that proves the signer authorized the booted image.
     fn signed_session(&mut self) -> Result<u32, TpmError> {
         const POLICY: [u8; 1] = [1];
         let (signer, signature) =
@@ -157,7 +158,7 @@ impl Tpm {
         handle(&self.call(CREATE_PRIMARY, &[OWNER], Some(PASSWORD), &parameters)?)
     }
 
-    /// The answer, behind its head.
+    /// Sends a command and returns the response without its header.
     fn call(
         &mut self,
         (code, what): Command,
@@ -165,7 +166,7 @@ impl Tpm {
         session: Option<u32>,
         parameters: &[&[u8]],
     ) -> Result<Vec<u8>, TpmError> {
-        /// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`: the kernel has tried for a while.
+        /// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`, returned after the kernel's own retries.
         const AGAIN: [u32; 3] = [0x908, 0x90a, 0x922];
         let mut body: Vec<u8> = handles.iter().flat_map(|handle| handle.to_be_bytes()).collect();
         if let Some(session) = session {
@@ -198,7 +199,7 @@ fn signer(file: &Path) -> Result<Vec<u8>, TpmError> {
     Ok([&SIGNING_KEY[..], &sized(&modulus)].concat())
 }
 
-/// Its signature of the policy that this image fulfils.
+/// Reads the signature of the running image's PCR policy.
 fn signature(file: &Path) -> Option<Vec<u8>> {
     #[derive(Deserialize)]
     struct PcrBanks {
@@ -216,7 +217,7 @@ fn name(public: &[u8]) -> Vec<u8> {
     [&SHA256[..], &sha256(&[public])].concat()
 }
 
-/// `TPM2B`: bytes behind their number.
+/// Encodes a `TPM2B`: length-prefixed bytes.
 fn sized(bytes: &[u8]) -> Vec<u8> {
     [&u16::try_from(bytes.len()).unwrap_or_default().to_be_bytes(), bytes].concat()
 }

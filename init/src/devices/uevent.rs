@@ -1,4 +1,4 @@
-//! Devices that come and go, as the kernel announces them (netlink family NETLINK_KOBJECT_UEVENT).
+//! Listener for kernel uevents (device hotplug, as used by udev) on NETLINK_KOBJECT_UEVENT.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -8,25 +8,25 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_KOBJECT_UEVENT};
 /// The kernel's own messages are in multicast group 1.
 const KERNEL_GROUP: u32 = 1;
 
-/// What the kernel says about one device.
+/// A kernel event about one device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uevent {
     /// Whether the device is new.
     pub(crate) added: bool,
-    /// As `block`.
+    /// Kernel subsystem, such as `block`.
     pub(crate) subsystem: String,
-    /// What modules are chosen by.
+    /// Device identifier used to select a kernel module.
     pub(crate) modalias: Option<String>,
 }
 
-/// A stream of device announcements.
+/// A non-blocking stream of uevents.
 #[derive(Debug)]
 pub(crate) struct Uevents {
     socket: Socket,
 }
 
 impl Uevents {
-    /// Starts listening; announcements from before are lost, so the present devices are to be read afterwards.
+    /// Starts listening. Earlier events are not replayed, so scan the existing devices afterwards.
     pub(crate) fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_KOBJECT_UEVENT)?;
         socket.bind(&SocketAddr::new(0, KERNEL_GROUP))?;
@@ -34,12 +34,12 @@ impl Uevents {
         Ok(Self { socket })
     }
 
-    /// The next announcement, if one has arrived.
+    /// Returns the next pending uevent, if any.
     pub(crate) fn next(&self) -> Option<Uevent> {
         loop {
             match self.socket.recv_from_full() {
                 Ok((message, from)) if from.port_number() == 0 => return Some(parse(&message)),
-                // Not from the kernel, or more than the socket could hold: the next one may be better.
+                // Skip messages that are not from the kernel, and socket buffer overruns.
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
                 Err(error) if error.raw_os_error() == Some(105) => {}
@@ -55,7 +55,7 @@ impl AsFd for Uevents {
     }
 }
 
-/// `ACTION@PATH` and then `KEY=value`, each ended by a zero byte.
+/// Parses `ACTION@PATH` followed by `KEY=value` pairs, each NUL-terminated.
 fn parse(message: &[u8]) -> Uevent {
     let mut event = Uevent::default();
     for entry in message.split(|byte| *byte == 0) {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_announcement_is_read() {
+    fn uevent_is_parsed() {
         let event = parse(b"add@/devices/x\0ACTION=add\0DEVPATH=/devices/x\0SUBSYSTEM=virtio\0MODALIAS=virtio:d1v2\0SEQNUM=7\0");
         let modalias = Some("virtio:d1v2".to_owned());
         assert_eq!(event, Uevent { added: true, subsystem: "virtio".to_owned(), modalias });

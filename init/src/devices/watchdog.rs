@@ -12,7 +12,7 @@ use crate::console::warn;
 use crate::hardware_wait;
 
 const DEVICE: &str = "/dev/watchdog";
-/// What the driver found when it was loaded, as a number of flags.
+/// Boot status flags, read by the driver when it was loaded.
 const FOUND: &str = "/sys/class/watchdog/watchdog0/bootstatus";
 /// `WDIOF_CARDRESET` of linux/watchdog.h.
 const HAS_RESET: u32 = 0x20;
@@ -24,12 +24,12 @@ const PING_EVERY: Duration = Duration::from_secs(5);
 pub(crate) struct Watchdog {
     device: File,
     next: Duration,
-    /// Whether it was what ended the boot before this one.
+    /// Whether the watchdog caused the last reset.
     pub(crate) has_reset: bool,
 }
 
 impl Watchdog {
-    /// Whether a driver has found one.
+    /// Returns true if a watchdog device exists.
     pub(crate) fn is_there() -> bool {
         Path::new(DEVICE).exists()
     }
@@ -45,12 +45,12 @@ impl Watchdog {
         Some(Self { device, next: now, has_reset })
     }
 
-    /// When it must be pinged.
+    /// Time of the next ping.
     pub(crate) fn next_wake(&self) -> Duration {
         self.next
     }
 
-    /// If it is time, pings it, unless the machine is to be reset.
+    /// Pings the watchdog if due, unless the machine should be reset.
     pub(crate) fn tick(&mut self, now: Duration, may_go_on: bool) {
         if now >= self.next {
             if may_go_on {

@@ -1,6 +1,8 @@
-//! An encrypted STATE: a head in the partition's first sector, and behind its first megabyte the file system, through dm-crypt.
+//! STATE disk encryption with dm-crypt (compare LUKS): a header in the partition's first sector, and the encrypted file system at offset 1
+//! MiB.
 //!
-//! The head has no key, only what leads to it ([`podium_init::sealing`]). It is one sector, so a power cut leaves the old one or the new.
+//! The header contains no key, only the data needed to recover it ([`podium_init::sealing`]). It is a single sector, so updates are atomic
+//! on power loss.
 
 use std::fs::File;
 use std::io;
@@ -22,27 +24,27 @@ mod tests;
 
 const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEAD_BYTES: usize = 512;
-/// Where the file system begins.
+/// Offset of the file system in the partition.
 const OFFSET_SECTORS: u64 = 2048;
 
-/// Why STATE is not encrypted, or not opened.
+/// Error encrypting or unlocking STATE.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VaultError {
     #[error("this image cannot encrypt: build it with --hardware metal")]
     NoDriver,
-    #[error("it is not sealed to a TPM")]
+    #[error("the STATE key is not sealed to a TPM")]
     NotSealed,
-    #[error("the TPM has given another secret")]
+    #[error("the secret unsealed by the TPM does not match this STATE partition")]
     Another,
     #[error(transparent)]
     Tpm(#[from] TpmError),
-    #[error("writing the head of the encrypted STATE")]
+    #[error("writing the STATE encryption header")]
     Head(#[source] io::Error),
     #[error("setting up dm-crypt")]
     Map(#[source] io::Error),
 }
 
-/// What dm-crypt's key is made of.
+/// The secret from which the dm-crypt key is derived.
 pub(crate) struct Secret(pub(crate) [u8; 32]);
 
 impl std::fmt::Debug for Secret {
@@ -57,17 +59,17 @@ impl Secret {
     }
 }
 
-/// The partition's first sector, behind [`MAGIC`], in postcard.
+/// Encryption header, postcard-encoded after [`MAGIC`] in the partition's first sector.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EncryptionHeader {
     pub(crate) challenge: [u8; 32],
-    /// By which the secret is known.
+    /// Check value that verifies a candidate secret.
     check: [u8; 32],
     sealed: Option<SealedSecret>,
 }
 
 impl EncryptionHeader {
-    /// For a new STATE. Nothing is written: so this also shows whether the machine could.
+    /// Creates the header and secret for a new STATE. Writes nothing, so it also serves as a dry run.
     pub(crate) fn new(
         encryption: &Encryption,
         modules: &mut ModuleLoader,
@@ -82,7 +84,7 @@ impl EncryptionHeader {
         Ok((Self { challenge, check: secret.derive("check"), sealed }, secret))
     }
 
-    /// That of a partition; none if it is not encrypted.
+    /// Reads a partition's header. Returns `None` if the partition is not encrypted.
     pub(crate) fn read(device: &Path) -> io::Result<Option<Self>> {
         let mut sector = [0; HEAD_BYTES];
         File::open(device)?.read_exact_at(&mut sector, 0)?;
@@ -105,14 +107,14 @@ impl EncryptionHeader {
         secret.derive("check") == self.check
     }
 
-    /// The secret, from the TPM.
+    /// Unseals the secret with the TPM.
     pub(crate) fn unseal(&self) -> Result<Secret, VaultError> {
         let sealed = self.sealed.as_ref().ok_or(VaultError::NotSealed)?;
         let secret = Tpm::open()?.unseal(sealed)?.try_into().ok().map(Secret);
         secret.filter(|secret| self.fits(secret)).ok_or(VaultError::Another)
     }
 
-    /// To the TPM and the signer of now, if it was sealed at all.
+    /// Reseals the secret to the current TPM and image signer, if it was sealed before.
     pub(crate) fn seal_again(&mut self, secret: &Secret) -> Result<(), VaultError> {
         if let Some(sealed) = &mut self.sealed {
             *sealed = Tpm::open()?.seal(&secret.0)?;
@@ -121,7 +123,7 @@ impl EncryptionHeader {
     }
 }
 
-/// The device that has the partition's file system in the clear.
+/// Sets up dm-crypt and returns the path of the decrypted device.
 pub(crate) fn open(
     device: &Path,
     secret: &Secret,
@@ -141,7 +143,7 @@ fn crypt_table(device: &Path, secret: &Secret) -> String {
 }
 
 fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, VaultError> {
-    // Without what is needed of it, there is no such device, or no such target.
+    // Ignore load errors: a missing module shows up as a missing control device or target.
     modules.load_list(ModuleList::Encryption);
     DeviceMapper::open().map_err(|_| VaultError::NoDriver)
 }

@@ -1,4 +1,4 @@
-//! The STATE file system: made from the image's template, recognised by its superblock, grown to its partition.
+//! ext4 support for STATE: creation from the image's template, detection by superblock, and online resize.
 
 use std::ffi::CStr;
 use std::fs;
@@ -18,21 +18,18 @@ use crate::hardware_wait;
 pub(crate) const TEMPLATE: &str = "/lib/podium/state.template";
 const SUPERBLOCK_AT: usize = 1024;
 
-/// What a partition holds.
+/// Result of probing a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PartitionContents {
-    /// Nothing: its beginning is zero.
+    /// The first block is zeroed.
     Empty,
     /// An ext4 file system.
     Ext4,
-    /// Something else.
+    /// Unrecognized data.
     Foreign,
 }
 
-/// Looks at the beginning of a partition.
-///
-/// # Errors
-/// The device's.
+/// Classifies a partition by its first blocks.
 pub(crate) fn probe(device: &Path) -> io::Result<PartitionContents> {
     let mut start = vec![0u8; 64 * 1024];
     fs::File::open(device)?.read_exact_at(&mut start, 0)?;
@@ -43,8 +40,7 @@ fn classify(start: &[u8]) -> PartitionContents {
     if start.get(SUPERBLOCK_AT + 56..SUPERBLOCK_AT + 58) == Some(&[0x53, 0xEF]) {
         return PartitionContents::Ext4;
     }
-    // Only the first block counts: the template's is written last, so a file system whose making was cut short is
-    // empty here whatever follows, and is made again.
+    // Check only the first block. It is written last, so a file system whose creation was interrupted counts as empty and is recreated.
     let first = start.get(..usize::try_from(BLOCK_BYTES).unwrap_or_default()).unwrap_or_default();
     if first.iter().all(|byte| *byte == 0) {
         PartitionContents::Empty
@@ -53,7 +49,7 @@ fn classify(start: &[u8]) -> PartitionContents {
     }
 }
 
-/// Mounts a file system, grows it to its device, and gives it a UUID of its own if it was `made` just now.
+/// Mounts a file system and grows it to fill its device. If it was just created (`made`), also assigns a new UUID.
 pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) -> io::Result<()> {
     let flags = MountFlags::NOATIME | MountFlags::NODEV;
     rustix::mount::mount(device, folder, "ext4", flags, Some(options))?;
@@ -61,21 +57,18 @@ pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) ->
         warn(&format!("{} could not be grown to its partition: {error}", folder.display()));
     }
     if made && let Err(error) = new_uuid(folder) {
-        warn(&format!("{} keeps the template's UUID: {error}", folder.display()));
+        warn(&format!("cannot assign a new file system UUID to {}: {error}", folder.display()));
     }
     Ok(())
 }
 
 /// Grows the mounted file system to the partition's size, if it is smaller.
-///
-/// # Errors
-/// The kernel's.
 fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
     let wanted = partition_bytes / BLOCK_BYTES;
     let statistics = rustix::fs::statvfs(mount_point)?;
     let present = statistics.f_blocks.saturating_mul(statistics.f_frsize) / BLOCK_BYTES;
-    // What statvfs counts lacks the file system's own tables, so the kernel is asked when in doubt: it knows.
+    // statvfs excludes file system metadata, so the comparison is approximate. If in doubt, let the kernel decide.
     if present.saturating_add(present / 16) >= wanted {
         return Ok(false);
     }
@@ -83,10 +76,7 @@ fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Gives the file system a UUID of its own: the template's is the same on every machine.
-///
-/// # Errors
-/// The kernel's.
+/// Assigns a random UUID, because the template's is the same on every machine.
 fn new_uuid(mount_point: &Path) -> io::Result<()> {
     let mut uuid = [0u8; 16];
     rustix::rand::getrandom(&mut uuid, rustix::rand::GetRandomFlags::empty())?;
@@ -98,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ext4_is_known_by_its_superblock() {
+    fn ext4_is_detected_by_superblock() {
         let mut start = vec![0u8; 64 * 1024];
         start[SUPERBLOCK_AT + 56] = 0x53;
         start[SUPERBLOCK_AT + 57] = 0xEF;

@@ -1,17 +1,17 @@
-//! The GUID Partition Table (UEFI 2.10, chapter 5): bytes to partitions and back, without I/O.
+//! GUID Partition Table (GPT) parser and serializer (UEFI 2.10, chapter 5), without I/O.
 //!
-//! Both copies of a table are the same entries with a header that says where it is. [`Table::read`] takes whichever
-//! copy is whole; [`Table::regions`] says what to write where, in an order in which power may fail after any write:
-//! the header that makes a copy valid comes last, and the backup is whole before the primary is touched.
+//! The primary and backup tables have the same entries, and each has a header with its own location. [`Table::read`] uses whichever is
+//! intact. [`Table::regions`] returns the writes in a power-loss-safe order: the header that validates a copy comes last, and the backup is
+//! complete before the primary is touched.
 
-/// Only this size is handled; disks with 4096-byte sectors say so and are refused.
+/// The only supported sector size. Disks with 4096-byte sectors are rejected.
 pub(crate) const SECTOR: u64 = 512;
-/// Partition entries in a table, as everybody makes them: 32 sectors.
+/// The conventional number of partition entries, which fill 32 sectors.
 const ENTRIES: usize = 128;
 const ENTRY_BYTES: usize = 128;
 const ENTRY_SECTORS: u64 = 32;
 const HEADER_BYTES: usize = 92;
-/// Partitions begin and end on whole megabytes.
+/// Partitions are aligned to 1 MiB.
 const ALIGN: u64 = 2048;
 
 /// The EFI system partition's type.
@@ -20,13 +20,13 @@ pub(crate) const ESP_TYPE: Guid =
 /// The type of Podium's STATE partition; the image crate writes the same.
 pub(crate) const STATE_TYPE: Guid =
     Guid::new(0x706F_6469, 0x756D, 0x4E5F, [0x83, 0x74, 0x61, 0x74, 0x65, 0x00, 0x00, 0x00]);
-/// The type of a partition that is a disk of `machine.disks`; it has that one's name.
+/// Partition type of a `machine.disks` data disk. The partition name is the disk's configured name.
 pub(crate) const STORAGE_TYPE: Guid =
     Guid::new(0x706F_6469, 0x756D, 0x4E5F, [0x83, 0x74, 0x6F, 0x72, 0x61, 0x67, 0x65, 0x00]);
-/// The partition's name, for people.
+/// Human-readable name of the STATE partition.
 pub(crate) const STATE_NAME: &str = "PODIUM-STATE";
 
-/// A GUID as it stands on disk: the first three fields are little endian.
+/// A GUID in on-disk byte order: the first three fields are little endian.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Guid(pub(crate) [u8; 16]);
 
@@ -42,15 +42,15 @@ impl Guid {
 /// One partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Partition {
-    /// From 1, as in `vda2`.
+    /// 1-based partition number, as in `vda2`.
     pub(crate) number: u32,
-    /// What it is for.
+    /// Partition type GUID.
     pub(crate) kind: Guid,
-    /// Its own identity.
+    /// Unique partition GUID.
     pub(crate) id: Guid,
     /// First sector.
     pub(crate) first: u64,
-    /// Last sector, included.
+    /// Last sector, inclusive.
     pub(crate) last: u64,
     /// Attribute bits.
     pub(crate) attributes: u64,
@@ -58,36 +58,35 @@ pub(crate) struct Partition {
     pub(crate) name: Vec<u16>,
 }
 
-/// A whole table.
+/// A GPT partition table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
-    /// The disk's identity.
+    /// Disk GUID.
     pub(crate) disk: Guid,
-    /// In order of their numbers.
+    /// Sorted by partition number.
     pub(crate) partitions: Vec<Partition>,
 }
 
-/// Which copy of a table was whole.
+/// The copy of the partition table that was found intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TableCopy {
-    /// The one at the disk's beginning.
+    /// The table at the start of the disk.
     Primary,
-    /// Only the one at its end: the other is to be written again.
+    /// Only the table at the end of the disk is intact, so the primary must be rewritten.
     Backup,
 }
 
-/// The ends of a disk, as far as a table may reach.
+/// The first and last sectors of a disk, which contain the two tables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskEnds<'a> {
-    /// From the first sector on; at least 34 sectors.
+    /// At least the first 34 sectors.
     pub(crate) head: &'a [u8],
-    /// Up to the last sector; at least 33 sectors.
+    /// At least the last 33 sectors.
     pub(crate) tail: &'a [u8],
 }
 
 impl Table {
-    /// Reads the table of a disk: the primary copy, or else the backup at the very end. The kernel looks at the
-    /// primary only, so it matters which one was whole.
+    /// Parses the primary table, falling back to the backup. Also returns which was used, because the kernel reads only the primary.
     pub(crate) fn read(ends: DiskEnds<'_>) -> Option<(Self, TableCopy)> {
         let head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
         let primary = parse(head(1, offset(1))?, head, 1);
@@ -104,8 +103,7 @@ impl Table {
         parse(header, entries, own).map(|table| (table, TableCopy::Backup))
     }
 
-    /// Where a new partition may go, or STATE may grow to: the first free sector after all partitions, and the last
-    /// usable one, both aligned.
+    /// Returns the free space after the last partition, for a new partition or for growing STATE: its first and last sector, both aligned.
     pub(crate) fn free_end(&self, disk_sectors: u64) -> (u64, u64) {
         let used = self.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
         let first =
@@ -114,8 +112,7 @@ impl Table {
         (first, last.saturating_sub(1))
     }
 
-    /// The bytes to write, each at its sector, in order; the disk is to be synced between the two halves that
-    /// [`Region::Sync`] separates.
+    /// Returns the ordered writes that store the table. The caller must sync the disk at each [`Region::Sync`].
     pub(crate) fn regions(&self, disk_sectors: u64) -> Vec<Region> {
         let entries = self.entries();
         let last = disk_sectors.saturating_sub(1);
@@ -180,18 +177,18 @@ impl Table {
 /// One step of writing a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Region {
-    /// Write these bytes from that sector on.
+    /// Write bytes starting at a sector.
     Write {
-        /// From the disk's start.
+        /// Absolute sector number.
         sector: u64,
         /// Whole sectors.
         bytes: Vec<u8>,
     },
-    /// Everything before must be on the disk before anything after.
+    /// Barrier: earlier writes must be durable before later ones start.
     Sync,
 }
 
-/// A header and the entries that it names, if both checksums hold.
+/// Parses a header and its entries. Returns `None` unless both checksums match.
 fn parse<'a>(
     header: &[u8],
     entries: impl Fn(u64, usize) -> Option<&'a [u8]>,
@@ -239,7 +236,7 @@ fn parse<'a>(
     Some(Table { disk, partitions })
 }
 
-/// A partition that covers the whole disk, so that old programs keep off.
+/// Builds the protective MBR, whose single partition covers the disk so that legacy tools leave it alone.
 fn protective_mbr(disk_sectors: u64) -> Vec<u8> {
     let mut sector = vec![0u8; offset(1)];
     let length = u32::try_from(disk_sectors.saturating_sub(1)).unwrap_or(u32::MAX);
@@ -269,7 +266,7 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes.iter_mut().skip(at).zip(value).for_each(|(to, from)| *to = *from);
 }
 
-/// CRC-32 of IEEE 802.3, bit by bit: 16 kB twice per boot need no table.
+/// Bitwise IEEE 802.3 CRC-32. A lookup table is not worthwhile for 16 kB twice per boot.
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0u32, |sum, byte| {
         (0..8).fold(sum ^ u32::from(*byte), |sum, _| {
@@ -307,7 +304,7 @@ mod tests {
         }
     }
 
-    /// The disk after the first `steps` writes, as its two ends of one megabyte.
+    /// Returns the disk's first and last MiB after the first `steps` writes.
     fn written(table: &Table, steps: usize) -> (Vec<u8>, Vec<u8>) {
         let mut head = vec![0u8; 1 << 20];
         let mut tail = vec![0u8; 1 << 20];
@@ -325,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_written_table_reads_back() {
+    fn partition_table_round_trips() {
         let (head, tail) = written(&table(), usize::MAX);
         assert_eq!(
             Table::read(DiskEnds { head: &head, tail: &tail }),
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_primary_is_replaced_by_the_backup() {
+    fn read_falls_back_to_backup_if_primary_is_corrupt() {
         let (mut head, tail) = written(&table(), usize::MAX);
         put(&mut head, 512 + 20, &[1]);
         put(&mut head, 1024, &[1]);
@@ -345,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn power_may_fail_between_any_two_writes() {
+    fn table_survives_power_loss_between_any_two_writes() {
         let whole = table().regions(SECTORS).len();
         for steps in 1..=whole {
             let (head, tail) = written(&table(), steps);
@@ -355,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_disk_has_no_table() {
+    fn blank_disk_has_no_table() {
         let zero = vec![0u8; 1 << 20];
         assert_eq!(Table::read(DiskEnds { head: &zero, tail: &zero }), None);
     }
 
     #[test]
-    fn sfdisk_understands_what_we_write() {
+    fn table_is_readable_by_sfdisk() {
         use std::os::unix::fs::FileExt as _;
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
@@ -383,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn free_room_is_aligned_and_leaves_the_backup_alone() {
+    fn free_space_is_aligned_and_excludes_backup_table() {
         let (first, last) = table().free_end(SECTORS);
         assert_eq!((first, (last + 1) % ALIGN), (1_312_768, 0));
         assert!(last < SECTORS - 33);
@@ -392,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_is_the_known_one() {
+    fn crc32_matches_check_value() {
         assert_eq!(crc32(b"123456789"), 0xCBF4_3926);
     }
 

@@ -1,6 +1,4 @@
-//! The one ioctl of disks that no safe interface offers.
-//!
-//! Why unsafe: any ioctl is.
+//! Wrapper for BLKRRPART, the only disk ioctl used here that has no safe interface and so needs unsafe code.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -13,7 +11,7 @@ mod raw {
     nix::ioctl_none!(reread_partitions, 0x12, 95);
 }
 
-/// Lets the kernel read a disk's partition table again (BLKRRPART). Fails while a partition is in use.
+/// Makes the kernel reread a disk's partition table (BLKRRPART). Fails while a partition is in use.
 pub(super) fn reread_partitions(disk: &File) -> io::Result<()> {
     // SAFETY: the request takes no argument; the descriptor is open for the call's duration.
     unsafe { raw::reread_partitions(disk.as_raw_fd()) }?;

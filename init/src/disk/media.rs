@@ -1,4 +1,4 @@
-//! File systems that fill a whole drive and are known by their label: the installation medium, and cloud-init's NoCloud disk.
+//! Detection of whole-device file systems by label: the installer medium and cloud-init's NoCloud disk.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -10,12 +10,12 @@ use crate::console::{chain, warn};
 use crate::hardware_wait;
 use crate::modules::{ModuleList, ModuleLoader};
 
-/// What `podium image iso` makes.
+/// Label of the ISO that `podium image iso` creates.
 pub(crate) const INSTALLER: &str = "PODIUM";
-/// cloud-init's.
+/// Label of a cloud-init NoCloud disk.
 pub(crate) const NO_CLOUD: &str = "CIDATA";
 
-/// Where a file system has a mark, the mark, where its label is and how long (ECMA-119, 8.4; Microsoft's "FAT Specification", 3.2, 3.3).
+/// File system type, magic offset, magic, label offset and label length (ECMA-119, 8.4; Microsoft's "FAT Specification", 3.2, 3.3).
 const FORMATS: [(&str, usize, &[u8], usize, usize); 3] = [
     ("iso9660", 0x8001, b"CD001", 0x8028, 32),
     ("vfat", 0x36, b"FAT1", 0x2b, 11),
@@ -23,13 +23,13 @@ const FORMATS: [(&str, usize, &[u8], usize, usize); 3] = [
 ];
 const HEAD_BYTES: usize = 0x8800;
 
-/// One that can be mounted.
+/// A mountable medium.
 pub(crate) struct Medium {
     pub(crate) device: PathBuf,
     pub(crate) file_system: &'static str,
 }
 
-/// The first with this label. What it takes to mount it is loaded.
+/// Finds the first medium with this label and loads the modules needed to mount it.
 pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let medium = hardware::drives().into_iter().find_map(|drive| {
@@ -42,13 +42,13 @@ pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
     Some(medium)
 }
 
-/// Whether a drive that begins so is one of them, and so no disk.
+/// Returns true if a drive's first bytes identify it as an installer or NoCloud medium rather than a disk.
 pub(super) fn is_one(head: &[u8]) -> bool {
     [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
 }
 
 fn head(path: &str) -> Option<Vec<u8>> {
-    // Without it an open tray is closed, and waited for.
+    // Without O_NONBLOCK, the kernel closes an open CD tray and waits for it.
     let at_once = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let file = File::options().read(true).custom_flags(at_once).open(path).ok()?;
     let mut head = vec![0; HEAD_BYTES];
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_medium_is_known_by_its_whole_label() {
+    fn medium_is_detected_by_exact_label() {
         for (mebibytes, kind) in [(2, fatfs::FatType::Fat12), (40, fatfs::FatType::Fat32)] {
             let mut disk = Cursor::new(vec![0; mebibytes << 20]);
             let options = fatfs::FormatVolumeOptions::new().fat_type(kind).bytes_per_cluster(512);

@@ -1,4 +1,4 @@
-//! Writes partition tables, and takes them away.
+//! Partition table I/O: creates, writes and erases GPTs on block devices.
 
 use std::fs::File;
 use std::io;
@@ -8,10 +8,10 @@ use std::path::Path;
 use super::gpt::{Guid, Partition, Region, SECTOR, Table};
 use super::{ioctl, scan};
 
-/// A partition that is to be made: its type, its name, and its sectors unless it has all that is left.
+/// A partition to create: type, name, and size in sectors (`None` for all remaining space).
 pub(crate) type PartitionSpec<'a> = (Guid, &'a str, Option<u64>);
 
-/// A table of these, one behind the other, with ids that nobody has.
+/// Builds a table with consecutive partitions and random GUIDs.
 pub(crate) fn new(disk_sectors: u64, wanted: &[PartitionSpec<'_>]) -> Table {
     let mut table = Table { disk: random_guid(), partitions: Vec::new() };
     for (number, (kind, name, sectors)) in (1..).zip(wanted) {
@@ -29,7 +29,7 @@ pub(crate) fn new(disk_sectors: u64, wanted: &[PartitionSpec<'_>]) -> Table {
     table
 }
 
-/// Writes both copies, and has the kernel read them.
+/// Writes the primary and backup tables and makes the kernel reread them.
 pub(crate) fn write(path: &str, table: &Table, disk_sectors: u64) -> io::Result<()> {
     let disk = File::options().read(true).write(true).open(path)?;
     for region in table.regions(disk_sectors) {
@@ -43,13 +43,14 @@ pub(crate) fn write(path: &str, table: &Table, disk_sectors: u64) -> io::Result<
     ioctl::reread_partitions(&disk)
 }
 
-/// Makes a disk or a partition blank by the rule of [`super::selection`]. What is between its ends stays, and nothing leads to it.
+/// Zeroes both ends of a disk or partition, so that [`super::selection`] treats it as blank. The data in between is left unreferenced but
+/// not erased.
 pub(crate) fn blank(device: &Path) -> io::Result<()> {
     zero(device, scan::bytes_of(device).saturating_sub(scan::END_BYTES), scan::END_BYTES)?;
     zero(device, 0, scan::END_BYTES)
 }
 
-/// Writes zeroes, for good.
+/// Writes zeros and syncs them.
 pub(crate) fn zero(device: &Path, at: u64, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(device)?;
     file.write_all_at(&vec![0; usize::try_from(bytes).map_err(io::Error::other)?], at)?;

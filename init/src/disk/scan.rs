@@ -1,4 +1,4 @@
-//! Reads what is on the machine's disks.
+//! Disk scanner: reads and classifies the contents of the machine's disks.
 
 use std::fs;
 use std::io;
@@ -12,17 +12,17 @@ use super::media;
 use super::selection::{Contents, Disk};
 use crate::hardware_wait;
 
-/// How much of each end is looked at: partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and
-/// of the common file systems lie inside.
+/// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and common file
+/// systems.
 pub(super) const END_BYTES: u64 = 1 << 20;
 const BLOCK: &str = "/sys/class/block";
 
-/// All whole, writable, fixed disks, by name. What can be taken out or not written to is no place for STATE.
+/// Returns all writable, non-removable whole disks, sorted by name. Other drives are unsuitable for STATE.
 pub(crate) fn disks() -> Vec<Disk> {
     drives().into_iter().map(|(_, disk)| disk).collect()
 }
 
-/// The same, with what each says of itself.
+/// Returns all writable, non-removable disks with their hardware details.
 pub(crate) fn drives() -> Vec<(Drive, Disk)> {
     let fixed = hardware::drives().into_iter().filter(|drive| drive.is_fixed);
     fixed.filter_map(|drive| disk(&drive).map(|disk| (drive, disk))).collect()
@@ -36,12 +36,12 @@ fn disk(drive: &Drive) -> Option<Disk> {
             Some(Contents::Foreign(format!("it cannot be read: {error}")))
         })?
     } else {
-        Contents::Foreign("its sectors are not of 512 bytes".to_owned())
+        Contents::Foreign("its sector size is not 512 bytes".to_owned())
     };
     Some(Disk { path, sectors, contents })
 }
 
-/// Nothing if it is a medium.
+/// Classifies a disk. Returns `None` for an installer or NoCloud medium.
 fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
     let file = fs::File::open(path)?;
     let bytes = sectors.saturating_mul(SECTOR);
@@ -55,7 +55,7 @@ fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
     Ok((!media::is_one(&head)).then(|| classify(&head, &tail)))
 }
 
-/// What the ends of a disk say.
+/// Classifies a disk by its first and last bytes.
 fn classify(head: &[u8], tail: &[u8]) -> Contents {
     if let Some((table, copy)) = Table::read(DiskEnds { head, tail }) {
         return Contents::Partitioned(table, copy);
@@ -89,7 +89,7 @@ pub(crate) fn bytes_of(device: &Path) -> u64 {
         .saturating_mul(SECTOR)
 }
 
-/// A partition's own id, as the kernel shows it.
+/// Returns a partition's PARTUUID from sysfs.
 pub(crate) fn partition_id(device: &Path) -> Option<String> {
     let text =
         fs::read_to_string(Path::new(BLOCK).join(device.file_name()?).join("uevent")).ok()?;
@@ -97,7 +97,7 @@ pub(crate) fn partition_id(device: &Path) -> Option<String> {
     Some(id.to_ascii_lowercase())
 }
 
-/// Whether any drive has a partition of this id.
+/// Returns true if any drive has a partition with this PARTUUID.
 pub(crate) fn has_partition(id: &str) -> bool {
     let mut all = fs::read_dir(BLOCK).into_iter().flatten().flatten();
     all.any(|entry| partition_id(&entry.path()).is_some_and(|found| found == id))
@@ -119,13 +119,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_of_numbered_disks_have_a_letter_between() {
+    fn partition_path_has_p_separator_after_digit() {
         assert_eq!(partition_device("/dev/vda", 2), Path::new("/dev/vda2"));
         assert_eq!(partition_device("/dev/nvme0n1", 2), Path::new("/dev/nvme0n1p2"));
     }
 
     #[test]
-    fn one_byte_at_either_end_makes_a_disk_foreign() {
+    fn nonzero_byte_at_either_end_marks_disk_foreign() {
         let zero = vec![0u8; 1 << 20];
         assert_eq!(classify(&zero, &zero), Contents::Blank);
         let mut marked = zero.clone();

@@ -1,9 +1,8 @@
-//! Which partition becomes STATE: the safety rule, as a pure function of what is on the disks.
+//! STATE disk selection: a pure function of the disks' contents that decides which disk is safe to write.
 //!
-//! A disk is only ever written to if it already carries a partition of Podium's own type, or if it is blank and
-//! either the machine config names it or it is the machine's only disk. Blank means that both of its ends are zero:
-//! every partition table, boot sector, and nearly every file system leaves its mark there. A named disk that is not
-//! blank is refused as well: names of disks change, data does not come back.
+//! A disk is written only if it already has a partition of Podium's type, or if it is blank and is either named in the machine config or
+//! the only disk. Blank means that both ends are zeroed; partition tables, boot sectors and nearly all file systems have a signature there.
+//! Even a named disk is rejected if it is not blank, because device names can change and data loss is permanent.
 
 use super::gpt::{STATE_TYPE, Table, TableCopy};
 
@@ -12,65 +11,61 @@ pub(crate) const STATE_SECTORS_MIN: u64 = 1 << 20;
 /// Growing by less than this is not worth a write.
 const GROW_SECTORS_MIN: u64 = 1 << 15;
 
-/// A disk, as far as the rule looks.
+/// The properties of a disk that selection depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
-    /// As `/dev/vda`.
+    /// Device path, such as `/dev/vda`.
     pub(crate) path: String,
-    /// Its size.
     pub(crate) sectors: u64,
-    /// What is on it.
     pub(crate) contents: Contents,
 }
 
-/// What is on a disk.
+/// Classification of a disk's contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Contents {
     /// Both ends are zero.
     Blank,
-    /// A partition table, and which copy of it was whole.
+    /// A partition table, and which of its copies was intact.
     Partitioned(Table, TableCopy),
-    /// Something else; what, in a few words.
+    /// Unrecognized data, with a short description.
     Foreign(String),
 }
 
-/// What is to be done.
+/// Result of STATE disk selection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Use the STATE partition that is there.
+    /// Use an existing STATE partition.
     Use {
-        /// On which disk.
         disk: String,
-        /// Its number.
+        /// Partition number.
         partition: u32,
-        /// The sector that it is to end at, if it is to be grown first.
+        /// New last sector, if the partition should be grown first.
         grow_to: Option<u64>,
-        /// Whether the table is to be written again although nothing changes: its primary copy is damaged.
+        /// Whether the table must be rewritten because its primary copy is damaged.
         repair: bool,
     },
-    /// Make a partition table with STATE as its only partition.
+    /// Create a partition table with STATE as the only partition.
     Make {
-        /// On which disk.
         disk: String,
     },
     /// Write nothing.
     Refuse {
-        /// Why, naming the disks.
+        /// Explanation that names the disks.
         reason: String,
     },
 }
 
-/// What the rule goes by, besides the disks.
+/// Selection inputs other than the disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskPreference<'a> {
-    /// The disk of the machine config.
+    /// The disk named in the machine config.
     pub(crate) named: Option<&'a str>,
-    /// Whether a disk appeared after the boot's first look: then nobody can say which disk is the only one, and the
-    /// one with STATE may be still to come.
+    /// True if a disk appeared after the first scan. No disk can then be assumed to be the only one, and the STATE disk may still be
+    /// missing.
     pub(crate) late: bool,
 }
 
-/// Applies the rule.
+/// Selects the disk for STATE.
 pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision {
     let named = preference.named;
     let with_state: Vec<(&Disk, &Table, u32)> = disks.iter().filter_map(state_partition).collect();
@@ -99,7 +94,7 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
     }
 }
 
-/// Whether Podium is on one of them.
+/// Returns true if any disk has a STATE partition.
 pub(crate) fn has_state(disks: &[Disk]) -> bool {
     disks.iter().any(|disk| state_partition(disk).is_some())
 }
@@ -111,7 +106,7 @@ fn state_partition(disk: &Disk) -> Option<(&Disk, &Table, u32)> {
     Some((disk, table, partition.number))
 }
 
-/// STATE grows to the end of the disk if nothing lies behind it.
+/// Uses an existing STATE partition, growing it to the end of the disk if it is the last partition.
 fn use_partition((disk, table, number): (&Disk, &Table, u32)) -> Decision {
     let last_of_all = table.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
     let end = table
@@ -151,7 +146,7 @@ fn make_on_named_disk(disks: &[Disk], named: &str) -> Decision {
                 if disks.is_empty() { "there is none".to_owned() } else { paths(disks.iter()) };
             Decision::Refuse {
                 reason: format!(
-                    "the config names {named}, which is no disk of this machine ({present})"
+                    "the config names {named}, which is not a disk of this machine ({present})"
                 ),
             }
         }
@@ -214,7 +209,7 @@ mod tests {
         )
     }
 
-    /// The decision of a boot's first look.
+    /// Returns the decision for the first scan of a boot.
     fn boot(disks: &[Disk], named: Option<&str>) -> Decision {
         decide(disks, DiskPreference { named, late: false })
     }
@@ -231,13 +226,13 @@ mod tests {
     }
 
     #[test]
-    fn the_only_disk_is_taken_if_it_is_blank() {
+    fn single_blank_disk_is_selected() {
         let decision = boot(&[disk("/dev/vda", Contents::Blank)], None);
         assert_eq!(decision, Decision::Make { disk: "/dev/vda".to_owned() });
     }
 
     #[test]
-    fn the_only_disk_is_left_alone_if_it_holds_data() {
+    fn single_disk_with_data_is_not_selected() {
         let reason = refused(boot(&[disk("/dev/vda", foreign())], None));
         assert_eq!(
             reason,
@@ -247,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_blank_disks_none_is_chosen() {
+    fn two_blank_disks_require_explicit_choice() {
         let disks = [disk("/dev/vda", Contents::Blank), disk("/dev/vdb", Contents::Blank)];
         let reason = refused(boot(&disks, None));
         assert!(reason.contains("/dev/vda, /dev/vdb"), "{reason}");
@@ -255,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_disk_with_data_is_left_alone() {
+    fn named_disk_with_data_is_not_selected() {
         let disks = [disk("/dev/vda", foreign()), disk("/dev/vdb", Contents::Blank)];
         let reason = refused(boot(&disks, Some("/dev/vda")));
         assert!(
@@ -265,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn a_named_disk_that_is_missing_is_named() {
+    fn missing_named_disk_is_reported() {
         let reason = refused(boot(&[disk("/dev/vda", Contents::Blank)], Some("/dev/sda")));
         assert_eq!(
             reason,
-            "the config names /dev/sda, which is no disk of this machine (/dev/vda)"
+            "the config names /dev/sda, which is not a disk of this machine (/dev/vda)"
         );
     }
 
@@ -287,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn state_does_not_grow_over_what_lies_behind_it() {
+    fn state_does_not_grow_into_following_partition() {
         let state = partitioned(&[(STATE_TYPE, 2048, GIB), (ESP_TYPE, GIB + 1, 2 * GIB)]);
         let expected = Decision::Use {
             disk: "/dev/vda".to_owned(),
@@ -299,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_not_grown_again() {
+    fn state_filling_disk_is_not_grown() {
         let whole = partitioned(&[(STATE_TYPE, 2048, 4 * GIB - 2049)]);
         let expected = Decision::Use {
             disk: "/dev/vda".to_owned(),
@@ -311,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_primary_table_is_written_again() {
+    fn damaged_primary_table_is_repaired() {
         let Contents::Partitioned(table, _) = partitioned(&[(STATE_TYPE, 2048, 4 * GIB - 2049)])
         else {
             panic!("a table");
@@ -324,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn two_states_need_a_name() {
+    fn two_state_partitions_require_explicit_choice() {
         let state = || partitioned(&[(STATE_TYPE, 2048, 4 * GIB - 2049)]);
         let disks = [disk("/dev/vda", state()), disk("/dev/vdb", state())];
         refused(boot(&disks, None));
@@ -335,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_came_late_is_taken_only_by_name_or_with_state() {
+    fn late_disk_is_selected_only_if_named_or_has_state() {
         let blank = [disk("/dev/sda", Contents::Blank)];
         let late = |named| DiskPreference { named, late: true };
         let reason = refused(decide(&blank, late(None)));
@@ -349,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_is_refused() {
+    fn undersized_disk_is_rejected() {
         let small =
             Disk { path: "/dev/vda".to_owned(), sectors: 2048 * 100, contents: Contents::Blank };
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Carries out the decision about STATE: writes tables, makes the file system, mounts and grows it.
+//! STATE partition setup: writes the partition table, and creates, mounts and grows the machine's persistent file system.
 
 use std::fs;
 use std::io;
@@ -16,19 +16,18 @@ use super::{partition_table, scan};
 use crate::console::{chain, warn};
 use crate::modules::ModuleLoader;
 
-/// Where STATE is mounted.
 pub(crate) const MOUNT_POINT: &str = "/var";
-/// What ext4 does with a fault and with a shortage.
+/// ext4 mount options for errors and a full disk.
 ///
-/// - `errors=remount-ro`: better a node that says so than one that makes it worse.
-/// - `resuid`: the reserved blocks are root's otherwise, and so every container's. Nobody has this user id, so they are left to
-///   processes with CAP_SYS_RESOURCE, the node's own: whatever volumes hold, the log and the records have room, and a pod can
-///   be deleted.
+/// - `errors=remount-ro`: the node reports a damaged file system instead of damaging it further.
+/// - `resuid`: by default the reserved blocks are available to root, and so to every container. An unused UID restricts them to processes
+///   with CAP_SYS_RESOURCE, which are the node's own. Even if volumes fill the disk, the log and records can be written and a pod can be
+///   deleted.
 const OPTIONS: &std::ffi::CStr = c"errors=remount-ro,resuid=4294967294";
 /// The name of a native machine's STATE in its status. It has no device node.
 const PROVIDED_DEVICE: &str = "disk.raw";
 
-/// Folders that programs expect.
+/// Directories that other components expect on STATE.
 const FOLDERS: &[&str] = &[
     "lib",
     "lib/podium",
@@ -42,68 +41,59 @@ const FOLDERS: &[&str] = &[
     "tmp",
 ];
 
-/// Why STATE could not be mounted although it should.
+/// Error setting up the selected STATE partition.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
     /// The partition table could not be written.
     #[error("writing the partition table of {disk}")]
     Table {
-        /// Which disk.
         disk: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// The partition could not be read.
     #[error("reading {device}")]
     Probe {
-        /// Which partition.
         device: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The partition holds something that is not ours.
+    /// The partition holds unrecognized data.
     #[error("{0} has the type of STATE but holds no ext4 file system; it is left alone")]
     Foreign(PathBuf),
-    /// The file system could not be made.
-    #[error("making the file system on {device}")]
+    #[error("creating the file system on {device}")]
     Make {
-        /// Which partition.
         device: PathBuf,
-        /// Why.
         #[source]
         source: TemplateError,
     },
     /// The file system could not be mounted.
     #[error("mounting {device} on /var")]
     Mount {
-        /// Which partition.
         device: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It is encrypted, or is to be.
+    /// Encrypting or unlocking the partition failed.
     #[error(transparent)]
     Vault(#[from] VaultError),
 }
 
-/// STATE, as far as it has come.
+/// Setup state of the STATE partition.
 #[derive(Debug, Default)]
 pub(crate) struct StatePartition {
     status: StateStatus,
-    /// The drives that were there when it was first looked for, and last.
+    /// The drives present at the first and at the latest scan.
     drives: Option<(Vec<String>, Vec<String>)>,
-    /// Its disk and its partition, once they are known.
+    /// Paths of the disk and partition, once known.
     place: Option<(String, PathBuf)>,
-    /// What the administrator has said that opens it.
+    /// Unlock secret supplied by the administrator.
     secret: Option<Secret>,
     awaits_install: bool,
 }
 
 impl StatePartition {
-    /// Finds STATE by the safety rule, and mounts it. It is made only for a config, which says where and how.
+    /// Selects and mounts STATE. Creates it only if there is a config, which determines its location and encryption.
     pub(crate) fn mount(
         &mut self,
         machine: Option<&Machine>,
@@ -141,7 +131,6 @@ impl StatePartition {
         self.status = mounted.unwrap_or_else(|error| refused(&chain(&error)));
     }
 
-    /// What became of it.
     pub(crate) fn status(&self) -> &StateStatus {
         &self.status
     }
@@ -150,18 +139,18 @@ impl StatePartition {
         matches!(self.status, StateStatus::Mounted { .. })
     }
 
-    /// Whether the config says where Podium is to be installed, and it is nowhere.
+    /// Returns true if the config has an installation target and Podium is not installed yet.
     pub(crate) fn awaits_install(&self) -> bool {
         self.awaits_install
     }
 
-    /// Whether it was refused, and there are other drives now than then: one of them may hold it, or a config.
+    /// Returns true if STATE is unavailable and the drives have changed since. A new drive may hold STATE or a config.
     pub(crate) fn should_retry(&self) -> bool {
         matches!(self.status, StateStatus::Refused { .. })
             && self.drives.as_ref().is_none_or(|(_, last)| *last != drives())
     }
 
-    /// Takes the secret with which it is opened at the next [`StatePartition::mount`].
+    /// Verifies and stores the unlock secret for the next [`StatePartition::mount`].
     pub(crate) fn unlock(&mut self, secret: [u8; 32]) -> Result<(), String> {
         let (StateStatus::Locked { .. }, Some((_, device))) = (&self.status, &self.place) else {
             return Err("STATE is not locked".to_owned());
@@ -174,7 +163,7 @@ impl StatePartition {
         Ok(())
     }
 
-    /// What is to be made blank for a reset, in order.
+    /// Returns the devices to wipe for a reset, in order.
     pub(crate) fn devices(&self, wipe: WipeScope) -> Vec<PathBuf> {
         if native::is_native() {
             return vec![PROVIDED_DEVICE.into()];
@@ -182,12 +171,12 @@ impl StatePartition {
         let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
         match wipe {
             WipeScope::State => vec![partition],
-            // The first partition too, where the next one will begin.
+            // Also wipe the first partition, because the next installation starts at the same offset.
             WipeScope::All => vec![partition, scan::partition_device(&disk, 1), disk.into()],
         }
     }
 
-    /// A refusal is no error but a [`StateStatus`].
+    /// Opens and mounts a partition. Declining to use it yields a [`StateStatus`], not an error.
     fn open(
         &mut self,
         disk: String,
@@ -213,7 +202,7 @@ impl StatePartition {
                 let (head, secret) = EncryptionHeader::new(encryption, modules)?;
                 let inside = encryption::open(&device, &secret, modules)?;
                 make_file_system(&inside)?;
-                // Last: until now the partition is empty, and is made anew after a power cut.
+                // Write the header last. Until then the partition counts as empty and is recreated after a power loss.
                 head.write(&device)?;
                 mount(&device, &inside, true)
             }
@@ -229,7 +218,7 @@ impl StatePartition {
         let secret = match self.secret.take() {
             Some(secret) => {
                 if let Err(error) = head.seal_again(&secret).and_then(|()| head.write(device)) {
-                    warn(&format!("the next boot will wait for the key, too: {}", chain(&error)));
+                    warn(&format!("cannot reseal the STATE key, so the next boot will also need the recovery key: {}", chain(&error)));
                 }
                 secret
             }
@@ -245,7 +234,7 @@ impl StatePartition {
     }
 }
 
-const UNMADE: &str = "it is made when there is a config";
+const UNMADE: &str = "it will be created once the machine has a config";
 
 fn refused(reason: &str) -> StateStatus {
     StateStatus::Refused { reason: reason.to_owned() }
@@ -260,7 +249,7 @@ fn make_file_system(device: &Path) -> Result<(), StateError> {
         .map_err(|source| StateError::Make { device: device.to_owned(), source })
 }
 
-/// `inside`: the partition itself, or what decrypts it.
+/// Mounts STATE. `inside` is the partition itself or its dm-crypt device.
 fn mount(partition: &Path, inside: &Path, made: bool) -> Result<StateStatus, StateError> {
     let folder = Path::new(MOUNT_POINT);
     ext4::mount(inside, folder, OPTIONS, made)

@@ -1,4 +1,5 @@
-//! The disks of `machine.disks`: each is one partition with the disk's name, mounted below `/var/mnt`. Only a blank disk becomes one.
+//! Data disks (`machine.disks`). Each has one partition with the configured name and is mounted under `/var/mnt`. Only blank disks are
+//! formatted.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,11 +15,11 @@ use crate::console::chain;
 use crate::hardware_wait;
 
 const FOLDER: &str = Storage::FOLDER;
-/// Has a file for each name that a disk has had. That disk may be late, and no empty one is to stand in for it.
+/// Holds a marker file for each disk name ever used, so that a blank disk is not formatted in place of one that is slow to appear.
 const KNOWN: &str = "/var/lib/podium/machine/disks";
 
-/// Mounts one, after it is made if there is none; nothing happens if it is mounted. The folder is there only then, so that a volume
-/// of the type `Directory` does not fill STATE instead.
+/// Mounts a data disk, formatting it first if needed. Idempotent. The mount point exists only while the disk is mounted, so that a hostPath
+/// volume of type `Directory` cannot fill STATE instead.
 pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let folder = Path::new(FOLDER).join(&storage.name);
@@ -30,7 +31,7 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
     let device = find_or_make(storage)?;
     let made = match ext4::probe(&device).map_err(|error| error.to_string())? {
         PartitionContents::Ext4 => false,
-        PartitionContents::Foreign => return Err(format!("{} holds no ext4", device.display())),
+        PartitionContents::Foreign => return Err(format!("{} does not contain an ext4 file system", device.display())),
         PartitionContents::Empty => {
             ext4::make(Path::new(ext4::TEMPLATE), &device).map_err(|error| chain(&error))?;
             true
@@ -55,7 +56,7 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         }
         (Some(device), None) => return Ok(device),
         (None, _) if Path::new(KNOWN).join(&storage.name).exists() => {
-            return Err("the disk of this name is not there; a new one needs another".to_owned());
+            return Err("the disk that had this name is missing; a replacement disk needs a new name".to_owned());
         }
         (None, _) => {}
     }
@@ -65,7 +66,7 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
             disk.contents == Contents::Blank && disk.sectors > STATE_SECTORS_MIN * 2
         })
         .find(|(drive, _)| storage.disk.means(drive))
-        .ok_or("no disk has this name, and no blank one of more than 1 GiB is meant")?;
+        .ok_or("no disk has this name, and the selector matches no blank disk larger than 1 GiB")?;
     let new = partition_table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
     let start =
         new.partitions.first().map_or(0, |partition| partition.first.saturating_mul(SECTOR));

@@ -1,4 +1,4 @@
-//! Devices that come and go while the machine runs, and its power button.
+//! Event handlers for device hotplug and the power button.
 
 use podium_init::protocol::ShutdownKind;
 
@@ -26,11 +26,11 @@ pub(super) fn handle_uevents(init: &mut Init) {
             warn(&chain(&failed));
         }
     }
-    // A disk that came late may be the one with STATE. The boot's own disks are announced once more here; they change nothing.
+    // A late disk may hold STATE. Disks found during boot are reported again here, with no effect.
     if disks && init.shutdown.is_none() && init.state.should_retry() {
         Boot::new(LATE_PHASES).advance(init);
     } else if disks && init.shutdown.is_none() && init.state.is_mounted() {
-        // It may be one of `machine.disks`. What is still missing was said at the boot.
+        // The new disk may be in `machine.disks`. Ignore errors, since missing disks were reported at boot.
         let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
         disks.for_each(|disk| drop(storage::mount(disk)));
     }

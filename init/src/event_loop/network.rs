@@ -1,4 +1,4 @@
-//! What the network child reports: addresses, and the time.
+//! Event handlers for the network process's reports: address changes and clock offsets.
 
 use std::fs;
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
 fn correct_clock(init: &mut Init, server: IpAddr, offset_milliseconds: i64) {
     let Some(status) = clock::correct(server, offset_milliseconds, init.release.built) else {
         warn(&format!(
-            "the time server {server} is {offset_milliseconds} ms away; it is not followed"
+            "ignoring the time server {server}: its offset of {offset_milliseconds} ms cannot be applied"
         ));
         return;
     };
@@ -68,7 +68,7 @@ fn links(status: &NetworkStatus) -> String {
     names.join(", ")
 }
 
-/// For programs that resolve names by themselves; `/etc/resolv.conf` points here. At most three servers are read.
+/// Writes the file that `/etc/resolv.conf` links to, for processes that resolve DNS names themselves. Resolvers read at most three servers.
 fn write_resolv_conf(status: &NetworkStatus) {
     let mut text = String::new();
     for server in status.nameservers.iter().take(3) {

@@ -1,4 +1,4 @@
-//! What programs ask of PID 1 over the control socket, and its answers.
+//! Request handlers for PID 1's control socket.
 
 use podium_init::protocol::{Event, Reply, Request};
 

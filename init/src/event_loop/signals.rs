@@ -1,4 +1,4 @@
-//! Signals: the end of processes, and requests to shut down.
+//! Signal handling in PID 1: reaping child processes, and shutdown signals.
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
@@ -16,7 +16,7 @@ use crate::shutdown;
 
 const SUCCESS: &str = "exit code 0";
 
-/// From now on the signals that PID 1 handles come as a descriptor, and none is lost until that is read.
+/// Blocks the signals that PID 1 handles and returns a signalfd. They stay pending until it is read.
 pub(crate) fn block_signals() -> Option<SignalFd> {
     let mut set = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGPWR] {
@@ -24,7 +24,7 @@ pub(crate) fn block_signals() -> Option<SignalFd> {
     }
     set.thread_block()
         .and_then(|()| SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK))
-        .map_err(|error| warn(&format!("signals will not be heard: {error}")))
+        .map_err(|error| warn(&format!("cannot set up signal handling: {error}")))
         .ok()
 }
 
@@ -36,14 +36,14 @@ pub(super) fn handle(init: &mut Init, signals: Option<&SignalFd>) {
             Some(Signal::SIGTERM | Signal::SIGPWR) => {
                 init.shut_down(ShutdownKind::PowerOff, "a signal to init", GRACE);
             }
-            // SIGCHLD carries no number that could be trusted: several may have become one.
+            // SIGCHLD signals coalesce, so ignore the PID and reap all children below.
             _ => {}
         }
     }
     reap(init);
 }
 
-/// Takes leave of every process that ended: our own, and the orphans of all others.
+/// Reaps all exited processes, including orphans reparented to PID 1.
 fn reap(init: &mut Init) {
     loop {
         match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {

@@ -1,7 +1,7 @@
-//! The kernel's log as a device: what the kernel and all programs of the machine say, in one order.
+//! Reader and writer for the kernel log (dmesg), which merges kernel and process messages in order.
 //!
-//! A write to `/dev/kmsg` is a record of the log, and a read gives the next one (the kernel's `Documentation/ABI/testing/dev-kmsg`).
-//! A panic keeps the log's end, so whoever writes here is heard even then.
+//! Each write to `/dev/kmsg` adds a record, and each read returns the next one (the kernel's `Documentation/ABI/testing/dev-kmsg`). The
+//! tail of the log is saved on a kernel panic, so messages written here survive one.
 
 use std::fmt;
 use std::fs::File;
@@ -17,14 +17,14 @@ use crate::native::{self, is_native};
 mod emulated;
 
 const DEVICE: &str = "/dev/kmsg";
-/// The kernel does not read a record into less.
+/// Read buffer size. The kernel rejects a buffer that is too small for a record.
 const RECORD_BYTES: usize = 8192;
-/// The kernel refuses to take 1,000 bytes at once; a level and a name come in front.
+/// Maximum text per write. The kernel rejects writes of 1,000 bytes, and the level and name prefix need space too.
 const PIECE_BYTES: usize = 900;
-/// What stands for records that were overwritten before they were read.
-const LOST: &str = "(more was said here than could be kept)";
+/// Placeholder for records that were overwritten before they were read.
+const LOST: &str = "(log records lost: the kernel log buffer overflowed)";
 
-/// Something that was said.
+/// A timestamped log line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
     /// Since the kernel started, in whole microseconds.
@@ -34,7 +34,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// Reads what was printed: `[   12.345678] text`.
+    /// Parses the display format: `[   12.345678] text`.
     pub fn parse(line: &str) -> Option<Self> {
         let (time, text) = line.strip_prefix('[')?.split_once("] ")?;
         let (seconds, micros) = time.trim_start().split_once('.')?;
@@ -50,7 +50,7 @@ impl fmt::Display for Line {
     }
 }
 
-/// Reads the log, from its oldest record on.
+/// Reads the kernel log, starting at the oldest record.
 #[derive(Debug)]
 pub struct Reader {
     device: File,
@@ -58,10 +58,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A reader that waits until more is said. It takes CAP_SYSLOG.
-    ///
-    /// # Errors
-    /// There is no log, or it is not for us.
+    /// Opens a blocking reader. Requires CAP_SYSLOG.
     pub fn open() -> io::Result<Self> {
         Ok(Self::of(if is_native() {
             emulated::open_reader(native::DIRECTORY.as_ref())?
@@ -70,25 +67,19 @@ impl Reader {
         }))
     }
 
-    /// A reader of something else that gives one record with each read.
+    /// Wraps any file that returns one record per read.
     pub fn of(device: File) -> Self {
         Self { device, last: Duration::ZERO }
     }
 
-    /// A reader that says [`io::ErrorKind::WouldBlock`] instead.
-    ///
-    /// # Errors
-    /// As [`Reader::open`].
+    /// Like [`Reader::open`], but reads return [`io::ErrorKind::WouldBlock`] instead of blocking.
     pub fn open_without_waiting() -> io::Result<Self> {
         let reader = Self::open()?;
         rustix::io::ioctl_fionbio(&reader.device, true)?;
         Ok(reader)
     }
 
-    /// The next line.
-    ///
-    /// # Errors
-    /// The log cannot be read.
+    /// Reads the next line.
     pub fn line(&mut self) -> io::Result<Line> {
         let mut record = [0u8; RECORD_BYTES];
         loop {
@@ -96,7 +87,7 @@ impl Reader {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // What was to come next is overwritten.
+                // The next record has been overwritten.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                     return Ok(Line { at: self.last, text: LOST.to_owned() });
                 }
@@ -116,7 +107,7 @@ impl AsRawFd for Reader {
     }
 }
 
-/// Reads a record: `6,339,5140900,-;text`, and perhaps lines behind it about the device that it is of.
+/// Parses a record such as `6,339,5140900,-;text`, ignoring continuation lines with device metadata.
 fn parse(record: &[u8]) -> Option<Line> {
     let record = String::from_utf8_lossy(record);
     let (head, text) = record.split_once(';')?;
@@ -125,7 +116,8 @@ fn parse(record: &[u8]) -> Option<Line> {
     Some(Line { at: Duration::from_micros(micros), text })
 }
 
-/// Whatever is no printable ASCII comes as `\x0a`. What is no letter then becomes a space, so that a line is one.
+/// Decodes escapes such as `\x0a`, which the kernel uses for all but printable ASCII. Control characters become spaces, to keep the text on
+/// one line.
 fn plain(escaped: &str) -> String {
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut parts = escaped.split("\\x");
@@ -139,7 +131,7 @@ fn plain(escaped: &str) -> String {
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
-/// Says things into the log, with a name in front of them; from when there is a log.
+/// Writes messages to the kernel log with a name prefix, once the log device is available.
 #[derive(Debug)]
 pub struct KmsgWriter {
     name: &'static str,
@@ -147,12 +139,11 @@ pub struct KmsgWriter {
 }
 
 impl KmsgWriter {
-    /// The voice of this name.
     pub const fn new(name: &'static str) -> Self {
         Self { name, device: OnceLock::new() }
     }
 
-    /// Says it. What the kernel does not take is lost: a log must not hold up who writes it.
+    /// Logs a message. Drops it if the kernel rejects it, because logging must not block the caller.
     pub fn say(&self, text: &str) {
         if self.device.get().is_none()
             && let Ok(device) = open_writer()
@@ -161,13 +152,13 @@ impl KmsgWriter {
         }
         let Some(mut device) = self.device.get() else { return };
         for piece in pieces(text) {
-            // Level 6 is for information: `quiet` on the kernel's command line keeps it off the console, which has it already.
+            // At level 6 (info), the `quiet` kernel parameter keeps the message from appearing on the console a second time.
             let _ = device.write_all(format!("<6>{}: {piece}", self.name).as_bytes());
         }
     }
 }
 
-/// For a program's log, which writes one event at a time.
+/// Adapter for loggers that write one event per call.
 impl Write for &KmsgWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         self.say(&String::from_utf8_lossy(event));
@@ -194,7 +185,7 @@ pub fn serve_native_log() -> io::Result<()> {
     emulated::serve(native::DIRECTORY.as_ref())
 }
 
-/// A text as the kernel takes it: line by line, none too long.
+/// Splits text into lines, and lines into chunks that the kernel accepts.
 fn pieces(text: &str) -> impl Iterator<Item = &str> {
     text.lines().map(str::trim).flat_map(|line| {
         let mut rest = line;
@@ -214,8 +205,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_the_kernel_become_lines_and_the_rest_is_passed_by() {
-        // Each read of the device gives one record, as of a socket for datagrams.
+    fn reader_parses_records_and_skips_malformed_ones() {
+        // A datagram socket mimics the device: one record per read.
         let (kernel, device) = UnixDatagram::pair().expect("a pair");
         for record in [
             "6,0,0,-;Linux version 6.1.0-38-cloud-amd64\n",
@@ -233,14 +224,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_line_is_not_read_as_one() {
+    fn malformed_line_is_rejected() {
         for text in ["", "[ 1.5", "(more)", "[x.000001] a", "[99999999999999999999.0] a"] {
             assert_eq!(Line::parse(text), None, "{text:?}");
         }
     }
 
     #[test]
-    fn long_events_are_said_in_pieces_that_lose_nothing() {
+    fn long_message_is_split_without_loss() {
         let long = "é".repeat(PIECE_BYTES);
         let event = format!("  INFO first\n\n{long}\n");
         let said: Vec<&str> = pieces(&event).collect();

@@ -1,16 +1,16 @@
-//! The files of a boot with what was said: the first lines stay, the last ones take turns in two files.
+//! Log rotation for the flight recorder: one file keeps a boot's first lines, and two files alternate for the latest lines.
 
 use std::fs;
 use std::path::Path;
 
 use super::kmsg::Line;
 
-/// What the kernel and PID 1 say until the node runs takes half of it.
+/// About twice what the kernel and PID 1 log before the node starts.
 const BEGIN_BYTES: u64 = 128 * 1024;
-/// An idle machine says less in a month. One that says much keeps at least so much of its end.
+/// More than an idle machine logs in a month. A busy machine retains at least this much of its latest output.
 const RECENT_BYTES: u64 = 192 * 1024;
 
-/// One of the files.
+/// One of a boot's log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Segment {
     Begin,
@@ -36,7 +36,7 @@ impl Segment {
         }
     }
 
-    /// Where to go on when it is full.
+    /// The segment to rotate to when this one is full.
     pub(super) fn next(self) -> Self {
         match self {
             Self::Begin | Self::OtherRecent => Self::Recent,
@@ -45,11 +45,11 @@ impl Segment {
     }
 }
 
-/// What there is of a boot, in the order in which it was said. The last one is where to go on.
+/// Reads a boot's segments in chronological order. The last one is the active segment.
 pub(super) fn read(folder: &Path) -> Vec<(Segment, Vec<Line>)> {
     let lines = |part: Segment| -> Vec<Line> {
         let bytes = fs::read(folder.join(part.name())).unwrap_or_default();
-        // What a cut has left of a line is none.
+        // Skip lines that a torn write left unparsable.
         String::from_utf8_lossy(&bytes).lines().filter_map(Line::parse).collect()
     };
     let mut parts: Vec<_> = Segment::ALL.map(|part| (part, lines(part))).into();

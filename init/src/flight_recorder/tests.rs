@@ -26,7 +26,7 @@ fn begin(root: &TempDir, boot: &str) -> Writer {
     Writer::begin(root.path(), &about(boot), BOOTS).expect("begun")
 }
 
-/// The files of the newest boot.
+/// Returns the directory of the newest boot.
 fn newest(root: &TempDir) -> PathBuf {
     boots(root.path()).first().expect("a boot").folder.clone()
 }
@@ -37,7 +37,7 @@ fn bytes_in(folder: &Path) -> u64 {
 }
 
 #[test]
-fn however_much_is_said_the_beginning_and_the_end_stay_in_bounded_room() {
+fn log_size_is_bounded_and_keeps_first_and_last_lines() {
     let root = root();
     let mut writer = begin(&root, "a");
     let said = 40_000;
@@ -55,7 +55,7 @@ fn however_much_is_said_the_beginning_and_the_end_stay_in_bounded_room() {
 }
 
 #[test]
-fn who_goes_on_with_a_boot_goes_on_behind_the_last_line() {
+fn writer_resumes_after_last_line() {
     let root = root();
     let mut writer = begin(&root, "a");
     assert_eq!(writer.until(), None);
@@ -72,7 +72,7 @@ fn who_goes_on_with_a_boot_goes_on_behind_the_last_line() {
 }
 
 #[test]
-fn of_many_boots_the_last_are_kept() {
+fn only_most_recent_boots_are_retained() {
     let root = root();
     for boot in 0..15 {
         begin(&root, &format!("boot-{boot}"));
@@ -82,9 +82,9 @@ fn of_many_boots_the_last_are_kept() {
     assert_eq!(kept, expected);
 }
 
-/// What was written last may be there in part, or not at all.
+/// The last write may be partial or missing.
 #[test]
-fn wherever_a_write_was_cut_the_rest_is_read_and_the_next_boot_begins() {
+fn recorder_recovers_from_torn_write_at_any_offset() {
     let whole = root();
     let mut writer = begin(&whole, "a");
     let said: Vec<Line> = (0..3).map(line).collect();
@@ -113,7 +113,7 @@ fn wherever_a_write_was_cut_the_rest_is_read_and_the_next_boot_begins() {
                 assert!(kept.at <= line.at && line.text.starts_with(&kept.text), "{kept:?}");
             }
             ends.insert(all[0].cause());
-            // The same boot goes on, as a copy on another machine does; what was cut does not spoil what comes.
+            // Resume the same boot, as a copy on another machine does. The torn write must not corrupt later lines.
             let mut writer = begin(&root, &all[0].about.boot);
             writer.line(&line(9)).expect("written");
             assert_eq!(boots(root.path())[0].lines().last(), Some(&line(9)));
@@ -126,7 +126,7 @@ fn wherever_a_write_was_cut_the_rest_is_read_and_the_next_boot_begins() {
 }
 
 #[test]
-fn cause_of_a_boots_end_is_told_in_words() {
+fn shutdown_cause_is_described() {
     let end =
         |end: &str| ShutdownEvidence { end: Some(end.to_owned()), ..ShutdownEvidence::default() };
     let panic = ShutdownEvidence::found(
@@ -166,7 +166,7 @@ fn cause_of_a_boots_end_is_told_in_words() {
 }
 
 #[test]
-fn why_a_version_does_not_run_is_known_for_some_boots() {
+fn upgrade_failure_reason_is_found_in_recent_boots() {
     let root = root();
     let boot = |id: &str, version: &str| {
         let about = BootInfo { version: version.to_owned(), ..about(id) };
@@ -197,7 +197,7 @@ fn why_a_version_does_not_run_is_known_for_some_boots() {
 }
 
 #[test]
-fn only_the_boot_that_ends_gets_the_note() {
+fn shutdown_reason_is_recorded_only_for_matching_boot() {
     let root = root();
     begin(&root, "a");
     note_end(root.path(), "b", "the power button").expect("nothing to do");
@@ -207,7 +207,7 @@ fn only_the_boot_that_ends_gets_the_note() {
 }
 
 #[test]
-fn kernels_last_words_go_on_where_the_disk_has_no_more() {
+fn panic_log_extends_recorded_log() {
     let root = root();
     let mut writer = begin(&root, "a");
     for at in 0..5 {
@@ -227,7 +227,7 @@ fn kernels_last_words_go_on_where_the_disk_has_no_more() {
 }
 
 #[test]
-fn words_of_a_machine_that_never_had_a_disk_are_kept_too() {
+fn panic_log_is_kept_without_earlier_recorded_boot() {
     let root = root();
     note_found(root.path(), "<0>[    1.000000] Kernel panic - not syncing: VFS\n", false)
         .expect("noted");

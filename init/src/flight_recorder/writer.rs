@@ -1,4 +1,4 @@
-//! Writing a boot: line by line, in bounded room.
+//! Flight recorder writer: appends a boot's log lines within a fixed disk budget.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -9,7 +9,7 @@ use super::kmsg::Line;
 use super::segments::{self, Segment};
 use super::{BootInfo, boots, folder, numbers};
 
-/// Writes what is said in one boot.
+/// Writes the log of one boot.
 #[derive(Debug)]
 pub struct Writer {
     folder: PathBuf,
@@ -20,17 +20,14 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins a boot, or goes on with it if it is the newest that is kept. Of those before it, the newest stay: `kept` in all.
-    ///
-    /// # Errors
-    /// Nothing can be written there.
+    /// Starts a boot's log, or resumes it if it is the newest on disk. Deletes the oldest boots so that `kept` remain in total.
     pub fn begin(root: &Path, about: &BootInfo, kept: usize) -> io::Result<Self> {
         let known = boots(root);
         if let Some(newest) = known.first().filter(|newest| newest.about.boot == about.boot) {
             return Self::open(newest.folder.clone());
         }
         for old in known.iter().skip(kept.saturating_sub(1)) {
-            // Who can remove nothing can write nothing either, and says so below.
+            // If removal fails, the writes below fail too and report the error.
             let _ = fs::remove_dir_all(&old.folder);
         }
         let last = numbers(root).into_iter().max();
@@ -46,7 +43,7 @@ impl Writer {
         let last = parts.iter().rev().find_map(|(_, lines)| lines.last());
         let until = last.map(|line| line.at);
         let file = append(&folder, part)?;
-        // Behind the last whole line there is what a cut has left.
+        // Truncate any partial line left by a torn write.
         let written = fs::read(folder.join(part.name()))?;
         let bytes = written
             .iter()
@@ -56,15 +53,12 @@ impl Writer {
         Ok(Self { folder, part, file, bytes, until })
     }
 
-    /// When the last line was said that is kept: who goes on with a boot goes on behind it.
+    /// Timestamp of the last stored line, after which a resumed log continues.
     pub fn until(&self) -> Option<Duration> {
         self.until
     }
 
-    /// Keeps a line.
-    ///
-    /// # Errors
-    /// It could not be written. The next one may be.
+    /// Appends a line. The writer remains usable after an error.
     pub fn line(&mut self, line: &Line) -> io::Result<()> {
         let text = format!("{line}\n");
         let bytes = text.len() as u64;
@@ -76,7 +70,7 @@ impl Writer {
             self.bytes = 0;
         }
         if let Err(error) = self.file.write_all(text.as_bytes()) {
-            // The next line is not to hang on what was written of this one.
+            // Remove the partial line, so that the next line is not appended to it.
             let _ = self.file.set_len(self.bytes);
             return Err(error);
         }

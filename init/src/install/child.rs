@@ -1,7 +1,8 @@
-//! `init install DISK SOURCE`: the boot manager, the image and a partition table onto a disk. A medium may take minutes to read, and
-//! PID 1 feeds the watchdog meanwhile.
+//! Installer process (`init install DISK SOURCE`): writes the boot manager, OS image and partition table to a disk. It is a separate
+//! process because reading the media can take minutes, while PID 1 must feed the watchdog.
 //!
-//! The table comes last, and the disk's ends are zero until then: a power cut leaves a blank disk, or one that boots.
+//! The partition table is written last and both ends of the disk are zeroed until then, so a power loss leaves the disk either blank or
+//! bootable.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -19,14 +20,14 @@ use crate::disk::{partition_table, scan};
 use crate::esp;
 use crate::release::Release;
 
-/// An EFI system partition with the boot manager and no image, in the form of STATE's template.
+/// An EFI system partition with the boot manager and no image, in the same format as the STATE template.
 const TEMPLATE: &str = "/lib/podium/esp.template";
-/// On the installation medium.
+/// Path of the OS image on the installer medium.
 const IMAGE: &str = "podium.efi";
-/// Of a partition, so much is made zero: tables and folders of FAT are in it, and whatever tells a file system.
+/// Bytes zeroed at the start of each partition, covering FAT tables and directories and any file system signature.
 const CLEARED_BYTES: u64 = 8 << 20;
 
-/// What went wrong goes to standard error.
+/// Entry point of the installer process. Reports errors on standard error.
 pub(crate) fn run() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(2).collect();
     let done = match arguments.as_slice() {
@@ -34,7 +35,7 @@ pub(crate) fn run() -> ExitCode {
             esp::with_mounted(Path::new(medium), "iso9660", |it| install(disk, &it.join(IMAGE)))
         }
         [disk, file] => install(disk, Path::new(file)),
-        _ => Err(io::Error::other("a disk and an image are needed")),
+        _ => Err(io::Error::other("usage: init install DISK SOURCE")),
     };
     done.map_or_else(
         |error| {
@@ -68,14 +69,14 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     }
     let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
         let image = slots.stage(version, &image)?;
-        // On trial, so that the first boot shows whether the firmware counts.
+        // Add a boot counter, so that the first boot reveals whether boot counting works.
         slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
     partition_table::write(path, &new, sectors)
 }
 
-/// The boot manager and the TPM's policy are this image's, so no other one is installed.
+/// Returns the image's version, which must be the running one: the boot manager and TPM policy come from the running image.
 fn version_of(image: &File) -> io::Result<OsVersion> {
     let mut head = Vec::new();
     image.take(HEAD_BYTES as u64).read_to_end(&mut head)?;

@@ -1,12 +1,10 @@
-//! Loading modules in a process beside PID 1.
+//! Module loader helper process (`init modules`), which has only CAP_SYS_MODULE.
 //!
-//! Under emulation the kernel takes most of a second to link and start what the data path needs, on the processor of whoever
-//! asks. A child (this program as `init modules`, with no capability but the one to load) does it on another processor, while
-//! PID 1 goes on to the disk and the network; later it loads what the node does not wait for, and PID 1 listens meanwhile.
+//! Under emulation, loading the data path's modules takes most of a second on the calling CPU. The helper does this in parallel while PID 1
+//! sets up the disk and network. Later it loads the modules that the node does not wait for, while PID 1 handles events.
 //!
-//! PID 1 sends a [`ModuleList`] for each list; the child answers with one [`Report`] per module and [`Report::Done`] after the list, and
-//! ends when PID 1 closes the pipe. If it dies, PID 1 loads the rest of the list itself: a module that was loaded meanwhile is
-//! seen in /sys/module.
+//! PID 1 sends a [`ModuleList`]; the helper responds with one [`Report`] per module and then [`Report::Done`]. It exits when PID 1 closes
+//! the pipe. If it dies, PID 1 loads the rest of the list itself, using /sys/module to detect modules that are already loaded.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -20,18 +18,18 @@ use serde::{Deserialize, Serialize};
 use super::{ModuleList, ModuleLoader};
 use crate::console::chain;
 
-/// What the child says.
+/// A message from the helper to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Report {
-    /// The kernel has it.
+    /// The named module was loaded.
     Loaded(String),
-    /// It could not be loaded, and why.
+    /// A module failed to load, with this error.
     Failed(String),
-    /// The list is through.
+    /// The list is complete.
     Done,
 }
 
-/// The child, in PID 1.
+/// PID 1's handle to the helper process.
 #[derive(Debug)]
 pub(crate) struct ModulesChild {
     requests: File,
@@ -57,12 +55,12 @@ impl ModulesChild {
         })
     }
 
-    /// Asks for a list. A pipe holds far more than all of them, so this does not block.
+    /// Requests a list. Never blocks, because the pipe buffer is far larger than all requests together.
     pub(crate) fn request(&mut self, list: ModuleList) -> io::Result<()> {
         self.requests.write_all(&frame::encode(&list).map_err(io::Error::other)?)
     }
 
-    /// Waits until the child has said something, and tells the loader. With the end of the list comes what failed of it.
+    /// Waits for reports and records loaded modules in the loader. Returns the list's errors once it is complete.
     pub(crate) fn receive(&mut self, loader: &mut ModuleLoader) -> io::Result<Option<Vec<String>>> {
         let mut buffer = [0u8; 4096];
         match self.reports.read(&mut buffer) {
@@ -88,7 +86,7 @@ impl AsFd for ModulesChild {
     }
 }
 
-/// The child's own story: runs until PID 1 closes the pipe.
+/// Entry point of the helper process. Runs until PID 1 closes the pipe.
 pub(crate) fn run() -> ExitCode {
     let served = crate::spawn::keep_capabilities(CapabilitySet::SYS_MODULE).and_then(|()| {
         let loader = ModuleLoader::open("/lib/modules".as_ref());
@@ -127,7 +125,7 @@ mod tests {
     use super::super::Modules;
     use super::*;
 
-    /// What the child answers to these lists.
+    /// Returns the helper's reports for these lists.
     fn answers(loader: ModuleLoader, lists: &[ModuleList]) -> Vec<Report> {
         let requests: Vec<u8> =
             lists.iter().flat_map(|list| frame::encode(list).expect("encodes")).collect();
@@ -139,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn every_list_ends_with_done_and_what_fails_is_said() {
+    fn helper_reports_failures_and_ends_each_list_with_done() {
         let folder = tempfile::tempdir().expect("a folder");
         let index = "module podium_absent\nload data podium_absent\n";
         std::fs::write(folder.path().join("index"), index).expect("written");
@@ -153,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_child_loaded_is_not_loaded_again() {
+    fn modules_loaded_by_helper_are_not_reloaded() {
         let (mut reports, written) = io::pipe().expect("a pipe");
         let (_unread, requests) = io::pipe().expect("a pipe");
         let mut written = File::from(OwnedFd::from(written));
@@ -173,7 +171,7 @@ mod tests {
         let mut modules = Modules { loader, child: Some(child), failed: None };
         assert_eq!(modules.finish(ModuleList::Data), ["x"]);
         assert!(modules.loader.load_list(ModuleList::Data).is_empty(), "there is no file to load");
-        // A child that dies is an error, and not an endless wait: its work is done here.
+        // If the helper dies, PID 1 must take over its work instead of waiting forever.
         drop(written);
         assert!(modules.finish(ModuleList::Data).is_empty());
         assert!(modules.child.is_none());

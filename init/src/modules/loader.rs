@@ -1,8 +1,7 @@
-//! Loads modules by what the image's index says about them.
+//! Kernel module loader (the counterpart of modprobe), driven by the image's module index.
 //!
-//! The index and the modules' files are made at image build (see the image crate's `modules`). There is no modprobe,
-//! and the kernel is told not to look for one. A module's file is deleted once it is loaded while the root is still
-//! writable: the initramfs is memory.
+//! The index and module files are generated at image build time (see the image crate's `modules`). The image has no modprobe, and kernel
+//! autoloading is disabled. While the root is still writable, each module file is deleted after loading to free initramfs memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,22 +14,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::hardware_wait;
 
-/// A list of modules that are loaded by name, by when they are needed; the words of the index.
+/// A group of modules that are loaded by name at the same stage. Corresponds to a keyword in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum ModuleList {
     /// Before the machine config is read.
     Early,
     /// Before `node` starts.
     Data,
-    /// While `node` starts: what only other machines make necessary.
+    /// While `node` starts: modules that only multi-machine clusters need.
     Late,
     /// Before an EFI system partition is mounted.
     Esp,
-    /// Before all others: what resets a machine that hangs.
+    /// Before all other modules: watchdog drivers.
     Guard,
-    /// If the machine has no watchdog of its own.
+    /// If the machine has no hardware watchdog.
     SoftGuard,
-    /// Before variables of the firmware are mounted.
+    /// Before efivarfs is mounted.
     Variables,
     /// Before a medium is mounted.
     Medium,
@@ -38,14 +37,14 @@ pub(crate) enum ModuleList {
     Encryption,
 }
 
-/// Buses whose devices are looked at.
+/// Buses that are scanned for devices.
 const BUSES: &[&str] = &["pci", "virtio", "acpi", "vmbus", "xen", "scsi", "platform", "usb"];
-/// The processor is on none.
+/// The CPU's modalias, which is not found on any of the buses.
 const PROCESSOR: &str = "/sys/devices/system/cpu/modalias";
 /// `MODULE_INIT_COMPRESSED_FILE` of linux/module.h.
 const COMPRESSED: i32 = 4;
 
-/// What the image knows about its modules.
+/// The image's module index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Index {
     /// Each module's dependencies, in loading order.
@@ -57,7 +56,7 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Reads the text of the index; lines of an unknown kind are passed over, as a newer image may have them.
+    /// Parses the index. Ignores unknown record types, which a newer image may have.
     pub(crate) fn parse(text: &str) -> Self {
         let mut index = Self::default();
         for line in text.lines() {
@@ -101,7 +100,7 @@ impl Index {
     }
 }
 
-/// Loads modules and remembers which.
+/// Loads kernel modules and tracks which are loaded.
 #[derive(Debug)]
 pub(crate) struct ModuleLoader {
     folder: PathBuf,
@@ -109,7 +108,7 @@ pub(crate) struct ModuleLoader {
     pub(super) done: BTreeSet<String>,
 }
 
-/// A module that the kernel did not take.
+/// Error loading a kernel module.
 #[derive(Debug, thiserror::Error)]
 #[error("loading the module {name}")]
 pub(crate) struct LoadError {
@@ -130,18 +129,18 @@ impl ModuleLoader {
         self.done.len()
     }
 
-    /// Takes note of what another process has loaded.
+    /// Records a module that another process has loaded.
     pub(crate) fn remember(&mut self, name: String) {
         self.done.insert(name);
     }
 
-    /// Loads the listed modules; those that fail are returned, after all were tried.
+    /// Tries to load every module in the list and returns the errors.
     pub(crate) fn load_list(&mut self, list: ModuleList) -> Vec<LoadError> {
         let names: Vec<String> = self.index.listed(list).map(str::to_owned).collect();
         names.iter().filter_map(|name| self.load(name).err()).collect()
     }
 
-    /// Loads what the present devices need, and then what the devices behind those need, until nothing is new.
+    /// Loads drivers for all present devices (coldplug), repeating until no new devices appear.
     pub(crate) fn load_for_devices(&mut self) -> Vec<LoadError> {
         let mut failed = Vec::new();
         let mut seen = BTreeSet::new();
@@ -157,18 +156,18 @@ impl ModuleLoader {
         }
     }
 
-    /// Loads what one device needs.
+    /// Loads the drivers for one device.
     pub(crate) fn load_for_modalias(&mut self, modalias: &str) -> Vec<LoadError> {
         let names: Vec<String> = self.index.for_modalias(modalias).map(str::to_owned).collect();
         names.iter().filter_map(|name| self.load(name).err()).collect()
     }
 
-    /// Whether the image has it, as a module or in its kernel.
+    /// Returns true if the image has the module, either loadable or built in.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.index.dependencies.contains_key(name) || Path::new("/sys/module").join(name).exists()
     }
 
-    /// Loads one, behind what it needs.
+    /// Loads a module after its dependencies.
     pub(crate) fn load(&mut self, name: &str) -> Result<(), LoadError> {
         if self.done.contains(name) {
             return Ok(());
@@ -191,10 +190,10 @@ impl ModuleLoader {
             true => (packed, COMPRESSED),
             false => (self.folder.join(format!("{module}.ko")), 0),
         };
-        // Left alone, it makes a bond of its own, with the name that a config is likely to want.
+        // By default the bonding module creates a bond, whose name the config is likely to use.
         let parameters = if module == "bonding" { c"max_bonds=0" } else { c"" };
         let file = match fs::File::open(&path) {
-            // Another process of ours has loaded it and deleted the file; the kernel shows those that it has.
+            // Another init process has loaded the module and deleted its file, as /sys/module confirms.
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
                     && Path::new("/sys/module").join(module).exists() =>
@@ -208,14 +207,14 @@ impl ModuleLoader {
                 let _ = fs::remove_file(&path);
                 Ok(())
             }
-            // The driver found nothing to drive, or a processor that it cannot use, which is no fault of anybody.
+            // The driver found no device or does not support this CPU, which is not an error.
             Err(rustix::io::Errno::NODEV | rustix::io::Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// The modaliases of all devices of the buses we know.
+/// Returns the modaliases of all devices on the scanned buses.
 fn modaliases() -> BTreeSet<String> {
     let devices = BUSES
         .iter()
@@ -238,7 +237,7 @@ mod tests {
         alias virtio:d00000001v* virtio_net\nload early virtio_net\nload esp vfat\nfuture x y\n";
 
     #[test]
-    fn the_index_is_read_as_the_image_writes_it() {
+    fn module_index_is_parsed() {
         let index = Index::parse(TEXT);
         assert_eq!(
             index.dependencies.get("virtio_net"),
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn globs_are_the_kernels() {
+    fn modalias_globs_follow_kernel_syntax() {
         assert!(matches("pci:v00001AF4d*sv*", "pci:v00001AF4d00001000sv00001AF4"));
         assert!(!matches("pci:v00001AF4d*sv*", "pci:v00008086d00001000"));
         assert!(matches("acpi*:PNP0C0C:*", "acpi:PNP0C0C:"));
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_that_is_missing_is_named_and_the_rest_goes_on() {
+    fn missing_module_is_reported_and_loading_continues() {
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(
             folder.path().join("index"),

@@ -1,5 +1,4 @@
-//! Makes the links that a config names of the ports that there are: bonds, and VLANs on either. What they are given is
-//! [`super::links`]' business.
+//! Creation of the configured bonds and VLANs from the available NICs. [`super::links`] assigns their addresses and routes.
 
 use podium_init::config::{Addressing, LinkKind, Network};
 use podium_init::hardware::NetworkPort;
@@ -7,14 +6,14 @@ use podium_link::netlink::{Link, Netlink, NetlinkError};
 
 use super::links::report_error;
 
-/// What a port has that no config has touched.
+/// Default MTU of an unconfigured NIC.
 const ETHERNET_MTU: u32 = 1500;
 
-/// The kernel's index of a link, and what that is to be given.
+/// An interface index and its desired IP configuration.
 pub(super) type DesiredLink = (u32, Addressing);
 
-/// Makes what is missing and can be made, and gives the links that there are, in the config's order. What a card refuses is reported,
-/// and costs the machine no other link.
+/// Creates missing links where possible and returns the existing ones in config order. An error on one NIC is reported and does not affect
+/// other links.
 pub(super) fn build(
     netlink: &mut Netlink,
     network: &Network,
@@ -49,7 +48,7 @@ pub(super) fn build(
                 netlink.link(&link.name)?
             }
         };
-        // Before anything is made on it, which cannot have larger packets.
+        // Set the MTU before creating child links, whose MTU cannot exceed their parent's.
         if let (Some(found), Some(mtu)) = (&found, link.addressing.mtu)
             && found.mtu != mtu
         {
@@ -61,14 +60,14 @@ pub(super) fn build(
     Ok(all.filter_map(|(index, link)| Some((index?, link.addressing.clone()))).collect())
 }
 
-/// Takes away what another config has made, so that the links are as after a boot: what works now will work then.
+/// Removes a previous config's links and addresses, so that the new config behaves as it will after a reboot.
 pub(super) fn clear(netlink: &mut Netlink) -> Result<(), NetlinkError> {
     let present = netlink.links()?;
     for link in present.iter().filter(|it| matches!(it.kind.as_deref(), Some("bond" | "vlan"))) {
         netlink.delete_link(link.index)?;
     }
     for port in present.iter().filter(|link| is_port(link)) {
-        // With it go its routes, and the addresses of IPv6.
+        // Setting a link down also removes its routes and IPv6 addresses.
         netlink.set_up(port.index, false)?;
         for address in netlink.addresses(port.index)? {
             netlink.delete_address(port.index, address)?;

@@ -1,4 +1,4 @@
-//! The network child's loop: links and DHCP here, the clock in a thread beside it.
+//! Main loop of the network process: manages links and DHCP, with time synchronization in a second thread.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -14,7 +14,7 @@ use super::links::Links;
 use super::{NetworkConfig, Report, time};
 use crate::console::{chain, uptime};
 
-/// Configuring links, raw frames for DHCP, its port for renewals, and nothing else.
+/// Only the capabilities needed to configure links, send raw DHCP frames and bind the DHCP port for renewals.
 const CAPABILITIES: CapabilitySet =
     CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW).union(CapabilitySet::NET_BIND_SERVICE);
 
@@ -23,14 +23,14 @@ pub(crate) fn run() -> ExitCode {
     match configure() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            report(&Report::Warning(format!("the network child gives up: {}", chain(&error))));
+            report(&Report::Warning(format!("the network process failed: {}", chain(&error))));
             ExitCode::FAILURE
         }
     }
 }
 
 fn configure() -> io::Result<()> {
-    // What is not needed is given up for good, before the first byte from the network is read.
+    // Permanently drop all other capabilities before reading any network input.
     crate::spawn::keep_capabilities(CAPABILITIES)?;
     let config = read_config()?;
     let (servers, for_clock) = mpsc::channel();
@@ -81,7 +81,7 @@ fn read_config() -> io::Result<NetworkConfig> {
     }
 }
 
-/// Tells PID 1. Whole frames under the lock, so that the threads do not cut into each other's.
+/// Sends a report to PID 1. Holds the lock for the whole frame, so that frames from different threads do not interleave.
 pub(super) fn report(report: &Report) {
     if let Ok(bytes) = frame::encode(report) {
         let mut stdout = io::stdout().lock();

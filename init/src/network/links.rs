@@ -1,6 +1,7 @@
-//! The machine's links ([`super::bonds_vlans`] says which): switched on, and given addresses and routes by DHCP or as the config says.
+//! Host interface configuration: brings up the links from [`super::bonds_vlans`] and assigns static or DHCP addresses and routes.
 //!
-//! A link that asks DHCP also listens to routers of IPv6. The kernel makes addresses and routes of what they say; here they are only told.
+//! A DHCP link also accepts IPv6 router advertisements. The kernel derives addresses (SLAAC) and routes from them; this module only reports
+//! the result.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,10 +21,10 @@ use super::child::report;
 use super::{NetworkConfig, Report, bonds_vlans};
 use crate::console::chain;
 
-/// Routes of the first link win over those of the second.
+/// Route metric of the first link. Earlier links take priority.
 const FIRST_METRIC: u32 = 100;
-/// For so long a link without a lease does not tell of what routers have advertised: they are faster than DHCP, and the machine is not
-/// to be known by one address and a moment later by another. Three of DHCP's questions fit in.
+/// Time for which a link without a lease withholds its SLAAC addresses, enough for three DHCP attempts. Router advertisements arrive faster
+/// than DHCP, and the machine's address must not change right after it is reported.
 const LEASE_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The links that are configured, by index.
@@ -41,30 +42,29 @@ struct ManagedLink {
     link: Link,
     mac: [u8; 6],
     addressing: Addressing,
-    /// Of its routes.
+    /// Route metric.
     metric: u32,
     client: Client,
-    /// Only while an answer is awaited.
+    /// Open only while a DHCP response is expected.
     socket: Option<PacketSocket>,
-    /// DHCP's port on our address, while a renewal is awaited: the answer is read as a frame, but without it the kernel
-    /// would tell the server that nobody is here.
+    /// Binds the DHCP client port during a renewal. The response is read as a raw frame, but without this socket the kernel would reply
+    /// with ICMP port unreachable.
     renewing: Option<UdpSocket>,
-    /// What the lease has put into the kernel's table.
+    /// Routes installed for the lease.
     routes: Vec<Route>,
-    /// Whether the fixed addresses are on the link.
+    /// Whether the static addresses have been assigned.
     fixed: bool,
-    /// What the kernel has made of routers' advertisements.
+    /// Addresses that the kernel derived from router advertisements.
     advertised: Vec<Cidr>,
     lease_wait: LeaseWait,
 }
 
-/// Whether a link still waits for DHCP before it tells of its other addresses.
+/// Tracks whether a link is still waiting for DHCP before reporting its SLAAC addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseWait {
-    /// It has a lease.
     Leased,
     Until(Duration),
-    /// There seems to be no server.
+    /// The wait timed out; there is probably no DHCP server.
     Over,
 }
 
@@ -104,7 +104,7 @@ impl ManagedLink {
         routes.filter(|it| it.destination.prefix_length == 0).filter_map(|route| route.router)
     }
 
-    /// Puts the fixed addresses on it, once, and the routes unless they have to wait for a lease.
+    /// Assigns the static addresses once, and the static routes unless they depend on a lease.
     fn fix(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
         let Addressing { addresses, routes, .. } = &self.addressing;
         if self.fixed || addresses.is_empty() {
@@ -132,7 +132,7 @@ impl Links {
         Ok(Self { config, netlink, watch, links: BTreeMap::new(), fresh: true })
     }
 
-    /// Looks at the links if the kernel announced a change, and lets every DHCP client do what is due.
+    /// Refreshes the links if the kernel reported a change, and advances every DHCP client.
     pub(super) fn step(&mut self, now: Duration) {
         if self.watch.drain() || self.fresh {
             self.fresh = false;
@@ -150,13 +150,13 @@ impl Links {
         }
     }
 
-    /// When to come back.
+    /// Returns the earliest timer deadline.
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let wakes = |link: &ManagedLink| [link.client.next_wake(), link.lease_wait.end()];
         self.links.values().flat_map(wakes).flatten().min()
     }
 
-    /// What to wait for.
+    /// Returns the descriptors to poll.
     pub(super) fn fds(&self) -> Vec<BorrowedFd<'_>> {
         let sockets =
             self.links.values().filter_map(|link| link.socket.as_ref()).map(PacketSocket::as_fd);
@@ -182,7 +182,7 @@ impl Links {
         status
     }
 
-    /// The name that a DHCP server gave.
+    /// Returns the hostname assigned by DHCP.
     pub(super) fn hostname(&self) -> Option<String> {
         self.links
             .values()
@@ -190,7 +190,7 @@ impl Links {
             .find_map(|lease| lease.hostname.clone())
     }
 
-    /// The time servers that DHCP servers named.
+    /// Returns the NTP servers provided by DHCP.
     pub(super) fn time_servers(&self) -> Vec<String> {
         let leases = self.links.values().filter_map(|link| link.client.lease());
         leases.flat_map(|lease| &lease.time_servers).map(Ipv4Addr::to_string).collect()
@@ -245,7 +245,7 @@ impl Links {
             advertised: Vec::new(),
             lease_wait: LeaseWait::Until(now.saturating_add(LEASE_PATIENCE)),
         });
-        // A bond takes the address of its first port.
+        // A bond inherits the MAC address of its first member.
         (configured.link, configured.mac) = (link.clone(), mac);
         if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
             configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_PATIENCE));
@@ -301,7 +301,7 @@ impl Links {
     fn apply(&mut self, index: u32, action: &Action) -> Result<(), NetlinkError> {
         match action {
             Action::Send(outgoing) => {
-                // A message that is not sent is one that is lost; it will be repeated.
+                // Treat a send error as packet loss: the client retransmits.
                 let _ = self.send(index, outgoing);
                 Ok(())
             }
@@ -318,7 +318,7 @@ impl Links {
         }
     }
 
-    /// To one server as the kernel sends any datagram, or as a frame to everybody.
+    /// Sends a DHCP message, either by UDP unicast or as a raw broadcast frame.
     fn send(&mut self, index: u32, outgoing: &Outgoing) -> io::Result<()> {
         let hostname = self.config.hostname.as_deref();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
@@ -344,7 +344,7 @@ impl Links {
             self.netlink.set_mtu(index, wanted)?;
         }
         self.netlink.add_address(index, lease.address)?;
-        // A narrower route would take packets between pods out of their tunnel.
+        // A more specific route would divert pod traffic from the overlay tunnel.
         let is_ours = |it: &StaticRoute| {
             self.config.cluster.iter().any(|own| {
                 own.contains(it.destination.address)
@@ -355,7 +355,7 @@ impl Links {
         let wanted: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
         let routes = kernel_routes(index, metric, &[lease.address], &wanted);
         let before = std::mem::replace(&mut configured.routes, routes.clone());
-        // The kernel has dropped those of an address that went; a renewal may bring others for the same one.
+        // The kernel deletes the routes of a removed address, but a renewal can change the routes while keeping the address.
         for gone in before.iter().filter(|route| !routes.contains(route)) {
             self.netlink.delete_route(gone)?;
         }
@@ -363,7 +363,7 @@ impl Links {
     }
 }
 
-/// A machine that forwards, as every node does, ignores advertisements unless it is told to hear them all the same.
+/// Sets accept_ra. With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is 2.
 fn hear_routers(link: &str, hears: bool) {
     let file = format!("/proc/sys/net/ipv6/conf/{link}/accept_ra");
     match std::fs::write(&file, if hears { "2" } else { "0" }) {
@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_waits_for_a_lease_for_a_while_and_again_when_it_has_lost_one() {
+    fn lease_wait_times_out_and_restarts_after_lease_loss() {
         let at = Duration::from_secs;
         let waiting = LeaseWait::Leased.next(at(100), false);
         assert_eq!(waiting.next(at(114), false).end(), Some(at(115)));

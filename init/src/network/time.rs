@@ -1,8 +1,8 @@
-//! The clock thread: asks time servers and reports when the clock is off. PID 1 sets it.
+//! SNTP client thread (the counterpart of systemd-timesyncd): queries NTP servers and reports clock offsets. PID 1 sets the clock.
 //!
-//! One server is asked each minute, and each time another: a virtual machine that stood still wakes with all its clocks
-//! behind, and nothing in it can tell. Only when that server says that the clock is off are the others asked too, and
-//! [`selection`] judges. A clock that has jumped is watched closely for a while.
+//! One server is polled about every minute, round-robin, because a paused VM resumes with all its clocks behind and cannot detect that
+//! locally. Only if that server reports an offset are the others queried, and [`selection`] decides. After a clock jump, polling is more
+//! frequent for a while.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -16,20 +16,19 @@ use super::Report;
 use super::child::report;
 use crate::settings::clock::monotonic;
 
-/// NTP's own shortest usual interval (RFC 5905: 2⁶ s): 76 bytes a minute, and a clock is never wrong for much longer.
+/// NTP's usual minimum poll interval (RFC 5905: 2⁶ s). It costs 76 bytes a minute and bounds how long the clock can be wrong.
 const INTERVAL: Duration = Duration::from_secs(64);
-/// After a failure, and after a step, which should have made the clock right: soon at first, since the network may just be
-/// coming up, then less and less often.
+/// Initial retry delay after a failure or a clock step. Starts short, since the network may just be coming up, and then backs off.
 const RETRY_MIN: Duration = Duration::from_secs(2);
-/// A clock that was moved by more has jumped: its machine stood still, or its servers were wrong. Either may go on, and dates of
-/// certificates hang on it, so the next rounds come as a burst.
+/// A larger step counts as a jump: the machine was paused or the servers were wrong. Either may recur and affects certificate validation,
+/// so a burst of polls follows.
 const JUMP: Duration = Duration::from_secs(60);
-/// The first wait of that burst. Each is twice the one before, so a clock that stays right costs its servers eight questions more.
+/// First delay of a burst. Delays double, so a burst costs eight extra queries if the clock stays correct.
 const BURST: Duration = Duration::from_millis(250);
-/// An answer that took longer tells little about the time.
+/// A slower response is too imprecise to use.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Follows the servers that come through the channel; ends when it closes.
+/// Polls the servers received on the channel, until the channel closes.
 pub(super) fn follow(servers: &Receiver<Vec<String>>) {
     let mut current: Vec<String> = Vec::new();
     let (mut retry, mut wait) = (RETRY_MIN, INTERVAL);
@@ -64,15 +63,15 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
     }
 }
 
-/// What follows a jump of the clock.
+/// Schedule of faster polling after a clock jump.
 struct Burst {
-    /// At the last round.
+    /// Wall-clock boot time as of the last poll.
     booted_at: Duration,
     wait: Duration,
 }
 
 impl Burst {
-    /// How long until the next round, at most. Only a clock that has really moved begins a burst, whatever servers say.
+    /// Returns the maximum delay until the next poll. Only an actual clock change starts a burst, regardless of server responses.
     fn wait(&mut self, booted_at: Duration) -> Duration {
         let has_jumped =
             std::mem::replace(&mut self.booted_at, booted_at).abs_diff(booted_at) > JUMP;
@@ -81,30 +80,30 @@ impl Burst {
     }
 }
 
-/// When the machine has booted, by its clock: that changes when the clock is set, and only then.
+/// Returns the wall-clock boot time, which changes only when the clock is set.
 fn booted_at() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(monotonic())
 }
 
-/// What a round of questions came to.
+/// Result of one polling round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// The clock is as good as right.
+    /// The clock is within tolerance.
     Right(ServerSample),
-    /// The clock has to be moved.
+    /// The clock must be stepped.
     Off(ServerSample),
-    /// Most servers do not agree.
+    /// No majority of servers agrees.
     Disputed(Vec<ServerSample>),
-    /// Nobody answered.
+    /// No server responded.
     Silence,
 }
 
 impl Outcome {
-    /// What PID 1 has to hear, after what the round before came to.
+    /// Returns the report for PID 1, if one is needed given the previous round's result.
     fn report(&self, last: Option<&Self>, asked_at: Duration) -> Option<Report> {
         match self {
             Self::Off(answer) => Some(time(answer, asked_at)),
-            // Once: that there is a server tells what the clock is worth.
+            // Report only once, so that PID 1 knows the clock is synchronized.
             Self::Right(answer) => (!matches!(last, Some(Self::Right(_) | Self::Off(_))))
                 .then(|| time(answer, asked_at)),
             Self::Disputed(answers) if !matches!(last, Some(Self::Disputed(_))) => {
@@ -113,7 +112,7 @@ impl Outcome {
                 });
                 let said: Vec<String> = said.collect();
                 Some(Report::Warning(format!(
-                    "the time servers disagree by how much the clock is off, so it stays: {}",
+                    "the time servers disagree on the clock offset, so the clock was not changed: {}",
                     said.join(", ")
                 )))
             }
@@ -127,7 +126,7 @@ fn time(answer: &ServerSample, asked_at: Duration) -> Report {
     Report::Time { server, offset_milliseconds, asked_at }
 }
 
-/// Asks one server, and if the clock seems off as many as there are, up to [`SERVERS`].
+/// Queries one server and, if the clock appears to be off, further ones up to [`SERVERS`].
 fn ask(
     servers: Vec<SocketAddr>,
     mut query: impl FnMut(SocketAddr) -> io::Result<ServerSample>,
@@ -157,7 +156,7 @@ fn ask(
     }
 }
 
-/// Every address of these servers once: the first ones of all names, then the second ones, and so on.
+/// Resolves the servers to unique addresses: the first address of each name, then the second, and so on.
 fn addresses(names: &[String]) -> Vec<SocketAddr> {
     let resolved = names.iter().filter_map(|name| (name.as_str(), PORT).to_socket_addrs().ok());
     let mut ranked: Vec<(usize, SocketAddr)> = resolved.flat_map(Iterator::enumerate).collect();
@@ -167,14 +166,14 @@ fn addresses(names: &[String]) -> Vec<SocketAddr> {
     all.filter(|address| seen.insert(*address)).collect()
 }
 
-/// The same servers, beginning with another one at each turn.
+/// Rotates the server list for round-robin polling.
 fn in_turn(mut servers: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first = turn.checked_rem(servers.len()).unwrap_or_default();
     servers.rotate_left(first);
     servers
 }
 
-/// What one server says. Only what comes from its address and port is looked at.
+/// Queries one server. Accepts responses only from its address and port.
 fn query(server: SocketAddr) -> io::Result<ServerSample> {
     let any: SocketAddr = if server.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
@@ -193,7 +192,7 @@ fn query(server: SocketAddr) -> io::Result<ServerSample> {
         let mut packet = [0u8; PACKET_BYTES];
         let length = socket.recv(&mut packet)?;
         match question.answered(packet.get(..length).unwrap_or_default(), sent.elapsed()) {
-            // Somebody guesses; the server's own answer is still to come.
+            // Ignore a spoofed response and keep waiting for the real one.
             Err(SntpError::Foreign) => {}
             answered => break answered.map_err(io::Error::other)?,
         }
@@ -219,7 +218,7 @@ mod tests {
         ([10, 0, 0, last], PORT).into()
     }
 
-    /// Asks servers that say these offsets, none meaning silence; gives who was asked, too.
+    /// Polls mock servers with these offsets (`None` for no response). Also returns which were queried.
     fn round(offsets: &[Option<i64>]) -> (Outcome, Vec<u8>) {
         let servers = (0..).zip(offsets).map(|(last, _)| server(last)).collect();
         let mut asked = Vec::new();
@@ -238,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn a_right_clock_costs_one_question() {
+    fn accurate_clock_needs_one_query() {
         assert_eq!(round(&[Some(5), Some(0), Some(0)]), (Outcome::Right(answer(0, 5)), vec![0]));
         assert_eq!(round(&[None, Some(5)]), (Outcome::Right(answer(1, 5)), vec![0, 1]));
         assert_eq!(round(&[None, None]), (Outcome::Silence, vec![0, 1]));
     }
 
     #[test]
-    fn a_clock_that_seems_off_is_put_to_three() {
+    fn apparent_offset_is_checked_with_three_servers() {
         let (outcome, asked) = round(&[Some(DAY), Some(0), None, Some(3), Some(0)]);
         assert_eq!((outcome, asked), (Outcome::Right(answer(1, 0)), vec![0, 1, 2, 3]));
         let (outcome, _) = round(&[Some(DAY), Some(DAY + 4), Some(0)]);
@@ -255,12 +254,12 @@ mod tests {
     }
 
     #[test]
-    fn one_server_is_asked_again_before_the_clock_moves() {
+    fn single_server_is_requeried_before_stepping_clock() {
         assert_eq!(round(&[Some(-DAY)]), (Outcome::Off(answer(0, -DAY)), vec![0, 0, 0]));
     }
 
     #[test]
-    fn pid_1_hears_of_steps_and_once_that_there_is_a_server() {
+    fn steps_and_first_synchronization_are_reported() {
         const AT: Duration = Duration::from_secs(7);
         let (right, off) = (Outcome::Right(answer(0, 0)), Outcome::Off(answer(0, DAY)));
         assert_eq!(right.report(None, AT), Some(time(&answer(0, 0), AT)));
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_of_the_clock_begins_a_burst_that_ends() {
+    fn clock_jump_starts_finite_polling_burst() {
         let mut burst = Burst { booted_at: Duration::ZERO, wait: INTERVAL };
         assert_eq!(burst.wait(JUMP), INTERVAL);
         for booted_at in [JUMP * 9, JUMP] {
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn every_server_has_its_turn_and_none_is_asked_twice() {
+    fn servers_are_deduplicated_and_rotated() {
         let names = ["10.0.0.1", "10.0.0.2", "10.0.0.1"].map(str::to_owned);
         let all = addresses(&names);
         assert_eq!(all, [server(1), server(2)]);
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_answer_is_passed_over_for_the_true_one() {
+    fn spoofed_response_is_ignored() {
         let server = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let address = server.local_addr().expect("its address");
         let serving = std::thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! The blocking client of PID 1's socket.
+//! Blocking client for PID 1's control socket.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,35 +12,33 @@ use super::{ConfigPlan, Event, NodeReport, Reply, Request, ShutdownKind, Status}
 use crate::config::MachineConfig;
 use crate::os_image::OsVersion;
 
-/// PID 1 answers from memory; when it takes longer than this, something else is wrong and the caller should know.
+/// Response timeout. PID 1 responds from memory, so a longer delay indicates a fault that the caller should see.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Why a conversation with PID 1 failed.
+/// Error communicating with PID 1.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens, or it is not for us.
+    /// Nothing is listening, or permission was denied.
     #[error("connecting to init at {path}")]
     Connect {
-        /// Where.
         path: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// The connection broke.
-    #[error("talking to init")]
+    #[error("communicating with init")]
     Io(#[source] io::Error),
-    /// The bytes made no sense.
-    #[error("talking to init")]
+    /// A frame was malformed.
+    #[error("communicating with init")]
     Frame(#[from] FrameError),
     /// PID 1 closed the connection.
     #[error("init closed the connection")]
     Closed,
-    /// PID 1 does not do that.
+    /// PID 1 rejected the request.
     #[error("init refused: {0}")]
     Refused(String),
-    /// The answer belongs to another question.
-    #[error("init answered something else than asked")]
+    /// The response type does not match the request.
+    #[error("init sent an unexpected response")]
     Unexpected,
 }
 
@@ -53,9 +51,6 @@ pub struct Client {
 
 impl Client {
     /// Connects to [`super::SOCKET`], or to another path in tests.
-    ///
-    /// # Errors
-    /// [`ClientError::Connect`].
     pub fn connect(path: impl AsRef<Path>) -> Result<Self, ClientError> {
         let path = path.as_ref();
         let stream = UnixStream::connect(path)
@@ -64,10 +59,7 @@ impl Client {
         Ok(Self { stream, inbox: FrameBuffer::default() })
     }
 
-    /// Sends one request and waits for its answer.
-    ///
-    /// # Errors
-    /// All but [`ClientError::Connect`]; a refusal is [`ClientError::Refused`].
+    /// Sends a request and waits for the response. A rejection is returned as [`ClientError::Refused`].
     pub fn call(&mut self, request: &Request) -> Result<Reply, ClientError> {
         self.stream.write_all(&frame::encode(request)?).map_err(ClientError::Io)?;
         match receive(&mut self.stream, &mut self.inbox)? {
@@ -76,10 +68,7 @@ impl Client {
         }
     }
 
-    /// What PID 1 knows.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Returns the machine status.
     pub fn status(&mut self) -> Result<Status, ClientError> {
         match self.call(&Request::GetStatus)? {
             Reply::Status(status) => Ok(*status),
@@ -87,10 +76,7 @@ impl Client {
         }
     }
 
-    /// The config in force.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Returns the active machine config.
     pub fn config(&mut self) -> Result<Option<MachineConfig>, ClientError> {
         match self.call(&Request::GetConfig)? {
             Reply::Config(config) => Ok(config.map(|config| *config)),
@@ -98,10 +84,7 @@ impl Client {
         }
     }
 
-    /// The same as it was written.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Returns the source text of the active machine config.
     pub fn config_text(&mut self) -> Result<String, ClientError> {
         match self.call(&Request::GetConfigText)? {
             Reply::Text(text) => Ok(text),
@@ -109,10 +92,7 @@ impl Client {
         }
     }
 
-    /// See [`Request::Configure`].
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Applies or tries a machine config; see [`Request::Configure`].
     pub fn configure(
         &mut self,
         text: String,
@@ -125,18 +105,12 @@ impl Client {
         }
     }
 
-    /// Tells PID 1, and so the console, how the node is.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Reports the node's status to PID 1, which shows it on the console.
     pub fn report(&mut self, report: NodeReport) -> Result<(), ClientError> {
         self.call(&Request::ReportNode(report)).map(|_| ())
     }
 
-    /// Stops the pods, then the machine.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Terminates the pods, then shuts the machine down.
     pub fn shutdown(
         &mut self,
         kind: ShutdownKind,
@@ -146,18 +120,12 @@ impl Client {
         self.call(&Request::Shutdown { kind, reason: reason.to_owned(), grace }).map(|_| ())
     }
 
-    /// Boots another version, after the pods have ended.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
+    /// Terminates the pods, then reboots into another version.
     pub fn boot_slot(&mut self, version: OsVersion, grace: Duration) -> Result<(), ClientError> {
         self.call(&Request::BootSlot { version, grace }).map(|_| ())
     }
 
     /// Turns the connection into a stream of events.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
     pub fn subscribe(mut self) -> Result<Events, ClientError> {
         if self.call(&Request::Subscribe)? != Reply::Accepted {
             return Err(ClientError::Unexpected);
@@ -175,10 +143,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// Waits, without limit, for the next event.
-    ///
-    /// # Errors
-    /// [`ClientError::Closed`] when PID 1 hangs up, and the errors of reading.
+    /// Blocks until the next event. Returns [`ClientError::Closed`] if PID 1 closes the connection.
     pub fn wait(&mut self) -> Result<Event, ClientError> {
         receive(&mut self.stream, &mut self.inbox)
     }

@@ -1,21 +1,21 @@
-//! Frames without I/O: values to bytes, and bytes, however they were cut, back to values.
+//! Length-prefixed frame codec for init's protocols. Performs no I/O and accepts input in arbitrary chunks.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::VERSION;
 
-/// Larger than any status; a peer that announces more is not speaking this protocol.
+/// Larger than any status message. A longer frame is a protocol error.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
-/// Why bytes are no frame.
+/// Error encoding or decoding a frame.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The announced length is absurd.
-    #[error("a frame of {0} bytes was announced; at most {MAX_FRAME_BYTES} are allowed")]
+    /// The frame length exceeds the limit.
+    #[error("the frame length of {0} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
     TooLong(usize),
-    /// The peer speaks another version.
-    #[error("the frame has version {0}, this program speaks {VERSION}")]
+    /// The peer uses a different protocol version.
+    #[error("the frame has protocol version {0}, expected {VERSION}")]
     Version(u8),
     /// The value could not be written.
     #[error("encoding a frame")]
@@ -25,10 +25,7 @@ pub enum FrameError {
     Decode(#[source] postcard::Error),
 }
 
-/// The bytes of one frame.
-///
-/// # Errors
-/// [`FrameError::Encode`] and [`FrameError::TooLong`].
+/// Encodes a value as one frame.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, FrameError> {
     let body = postcard::to_allocvec(value).map_err(FrameError::Encode)?;
     let length = body.len().saturating_add(1);
@@ -43,23 +40,20 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, FrameError> {
     Ok(frame)
 }
 
-/// Bytes that arrived and are not yet a whole frame.
+/// Receive buffer that reassembles frames.
 #[derive(Debug, Default)]
 pub struct FrameBuffer {
     bytes: Vec<u8>,
 }
 
 impl FrameBuffer {
-    /// Adds what was read.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Takes the first whole frame, if there is one. After an error the stream has no meaning any more: close it.
-    ///
-    /// # Errors
-    /// All but [`FrameError::Encode`].
-    // No iterator: the type may differ from frame to frame, and an error is not an end.
+    /// Decodes and removes the first complete frame, if any. After an error the stream is unusable and must be closed.
+    // Not an Iterator: the type can differ between frames, and an error is distinct from the end of input.
     #[allow(clippy::should_implement_trait)]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, FrameError> {
         let Some((header, rest)) = self.bytes.split_first_chunk::<4>() else { return Ok(None) };
@@ -87,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting(grace in 0u64..1000, cuts in proptest::collection::vec(1usize..20, 0..20)) {
+        fn frames_decode_from_arbitrary_chunks(grace in 0u64..1000, cuts in proptest::collection::vec(1usize..20, 0..20)) {
             let sent = vec![
                 Request::GetStatus,
                 Request::Shutdown {
@@ -113,7 +107,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn decoder_never_panics_on_random_input(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let mut inbox = FrameBuffer::default();
             inbox.push(&bytes);
             let _ = inbox.next::<Request>();
@@ -121,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absurd_length_is_refused_before_it_is_waited_for() {
+    fn oversized_frame_is_rejected_from_header_alone() {
         let mut inbox = FrameBuffer::default();
         inbox.push(&u32::MAX.to_le_bytes());
         assert!(matches!(inbox.next::<Request>(), Err(FrameError::TooLong(_))));

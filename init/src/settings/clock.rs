@@ -1,4 +1,4 @@
-//! The wall clock: never earlier than the image, and corrected when a time server is heard.
+//! Wall clock management: keeps the clock no earlier than the image's build time, and applies NTP corrections.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,16 +6,15 @@ use podium_init::protocol::{ClockSource, ClockStatus};
 use podium_link::sntp::selection::TOLERATED;
 use rustix::time::{ClockId, Timespec, clock_settime};
 
-/// Sets the clock to the image's build time if it is earlier: a machine without a clock wakes in 1970, and nothing
-/// can be valid before its software was made.
+/// Advances the clock to the image's build time if it is earlier. A machine without an RTC starts in 1970, and the real time cannot precede
+/// the build.
 pub(crate) fn at_least(built: Duration) -> ClockStatus {
     let source =
         if now() < built && set(built) { ClockSource::BuildTime } else { ClockSource::Hardware };
     ClockStatus { source, stepped_milliseconds: 0 }
 }
 
-/// Steps the clock by what time servers agreed on, if it is off by more than is tolerated. A time before the image's build
-/// is no answer.
+/// Steps the clock by the time servers' agreed offset, if that exceeds the tolerance. Rejects a time before the image's build.
 pub(crate) fn correct(
     server: std::net::IpAddr,
     offset_milliseconds: i64,
@@ -40,7 +39,7 @@ pub(crate) fn correct(
     })
 }
 
-/// A clock that nobody sets; the same for all processes.
+/// Reads the monotonic clock, which all processes share.
 pub(crate) fn monotonic() -> Duration {
     let now = rustix::time::clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())

@@ -6,13 +6,13 @@ use std::path::Path;
 
 const FOLDER: &str = "/proc/sys";
 
-/// A file in `/proc/sys` and what is written to it.
+/// A path under `/proc/sys` and its value.
 struct Sysctl(&'static str, &'static str);
 
 const SYSCTLS: &[Sysctl] = &[
     // There is no modprobe; a request for a module fails at once instead of after a fork.
     Sysctl("kernel/modprobe", "\n"),
-    // A machine that lost its mind starts again.
+    // Reboot after a kernel panic or oops.
     Sysctl("kernel/panic", "10"),
     Sysctl("kernel/panic_on_oops", "1"),
     Sysctl("kernel/kptr_restrict", "1"),
@@ -34,21 +34,21 @@ const SYSCTLS: &[Sysctl] = &[
     // A node is a router for its pods.
     Sysctl("net/ipv4/ip_forward", "1"),
     Sysctl("net/ipv6/conf/all/forwarding", "1"),
-    // Answers may leave by another link than questions came: strict checks would drop pods' traffic.
+    // Routing may be asymmetric, so strict reverse path filtering would drop pod traffic.
     Sysctl("net/ipv4/conf/all/rp_filter", "0"),
     Sysctl("net/ipv4/conf/default/rp_filter", "0"),
-    // Where large packets vanish, the machine's own connections go on with smaller ones: so it can tell the cluster of it.
+    // Keeps the machine's own connections working across a path MTU black hole, so that it can report the problem to the cluster.
     Sysctl("net/ipv4/tcp_mtu_probing", "1"),
     // Pods may ping.
     Sysctl("net/ipv4/ping_group_range", "0 2147483647"),
 ];
 
-/// What became of the parameters.
+/// Result of applying the default sysctls.
 #[derive(Debug)]
 pub(crate) struct ApplyResult {
-    /// How many were set.
+    /// Number of parameters set.
     pub(crate) set: usize,
-    /// Those that this kernel lacks; it goes on without.
+    /// Parameters that this kernel lacks, which were skipped.
     pub(crate) missing: Vec<&'static str>,
 }
 
@@ -65,17 +65,17 @@ pub(crate) fn apply() -> ApplyResult {
     ApplyResult { set: own.count().saturating_sub(missing.len()), missing }
 }
 
-/// Whether this kernel has a parameter, by its file.
+/// Returns true if the kernel has the parameter at this relative path.
 pub(crate) fn exists(name: &str) -> bool {
     Path::new(FOLDER).join(name).is_file()
 }
 
-/// The parameters that a config has set, with what they were before.
+/// sysctls overridden by the machine config, with their original values.
 #[derive(Debug, Default)]
 pub(crate) struct SysctlOverrides(BTreeMap<String, String>);
 
 impl SysctlOverrides {
-    /// Sets these, and puts back those that are not among them any more. Says which the kernel has refused.
+    /// Applies the given sysctls and restores those no longer listed. Returns an error for each that the kernel rejects.
     pub(crate) fn set(&mut self, wanted: &BTreeMap<String, String>) -> Vec<String> {
         let file = |name: &str| Path::new(FOLDER).join(name);
         for (name, before) in self.0.extract_if(.., |name, _| !wanted.contains_key(name)) {

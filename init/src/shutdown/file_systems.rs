@@ -1,6 +1,6 @@
-//! The end of the file systems. Those of this machine's disks take as long as they take; no server is waited for beyond a limit.
+//! File system unmounting at shutdown. Local file systems get as long as they need; network file systems have a timeout.
 //!
-//! A call that waits for a server which is gone cannot be interrupted, so it is made by a thread that is left behind.
+//! A call that waits for an unreachable server cannot be interrupted, so it runs in a thread that is abandoned on timeout.
 
 use std::fs;
 use std::sync::mpsc;
@@ -13,19 +13,19 @@ use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 use crate::console::warn;
 use crate::disk::state::MOUNT_POINT;
 
-/// The pods have closed their files, so a server that lives has little left to take.
+/// Timeout for network file systems. Pods have closed their files, so little remains to flush to a healthy server.
 const SERVERS: Duration = Duration::from_secs(5);
-/// How the names of file systems begin that somebody else serves.
+/// Type prefixes of network and FUSE file systems.
 const REMOTE: [&str; 5] = ["nfs", "ceph", "cifs", "smb", "fuse"];
 
-/// One below `/var`.
+/// A mount under `/var`.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     target: String,
     remote: bool,
 }
 
-/// Unmounts what can be, the last mounted first. What is still in use is written out.
+/// Unmounts file systems in reverse mount order, and syncs those that are still busy.
 pub(super) fn close() {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let (remote, local): (Vec<_>, Vec<_>) = mounts(&table).partition(|mount| mount.remote);
@@ -49,7 +49,7 @@ pub(super) fn close() {
             let _ = unmount(&target, UnmountFlags::DETACH);
         }
     }
-    // It also meets file systems that are mounted nowhere any more, and still wait for their servers.
+    // sync also covers detached file systems, which may still be waiting for their servers.
     within_limit(sync);
 }
 
@@ -60,7 +60,7 @@ pub(super) fn sync() {
     }
 }
 
-/// The last first. The table's form: proc_pid_mountinfo(5).
+/// Parses a proc_pid_mountinfo(5) table, newest mount first.
 fn mounts(table: &str) -> impl Iterator<Item = Mount> {
     table.lines().rev().filter_map(|line| {
         let (place, kind) = line.split_once(" - ")?;
@@ -78,7 +78,7 @@ fn within_limit(work: impl FnOnce() + Send + 'static) {
         let _ = done.send(());
     });
     if worker.is_err() || waiting.recv_timeout(SERVERS).is_err() {
-        warn("a file system waits for its server; the machine does not");
+        warn("timed out waiting for a network file system; continuing the shutdown");
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_server_holds_is_told_from_what_a_disk_does() {
+    fn mounts_are_classified_as_remote_or_local() {
         let table = "1 0 0:2 / / rw - rootfs rootfs rw\n\
             2 1 254:2 / /var rw shared:1 - ext4 /dev/vda2 rw\n\
             3 2 0:50 / /var/a\\040b rw - nfs4 10.0.0.1:/x rw\n\

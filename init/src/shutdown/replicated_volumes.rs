@@ -1,5 +1,5 @@
-//! The end of mirrored volumes that the node has left open or offered. A gate that holds writes would hold up every `sync`, and
-//! `reboot(2)` itself; an offer keeps a file of STATE open for writing.
+//! Shutdown teardown of replicated volumes that the node left open or exported. A dm-multipath device that holds writes would block every
+//! `sync` and `reboot(2)` itself, and an NVMe export keeps a file on STATE open for writing.
 
 use std::fs;
 use std::path::Path;
@@ -9,16 +9,16 @@ use podium_init::replicated_volumes::{ARRAY, GATE, OFFER, TARGET, named, shut_of
 
 const DEVICES: &str = "/sys/block";
 
-/// No gate holds anything any more. A write that a copy lacks is acknowledged from now on, so all processes must have been killed.
+/// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already have been killed.
 pub(super) fn release_gates() {
     let Ok(mapper) = DeviceMapper::open() else { return };
     for gate in gates() {
-        // One that was given up understands nothing, and holds nothing.
+        // An abandoned device rejects the message, but holds no I/O either.
         let _ = mapper.tell(&gate, "fail_if_no_path");
     }
 }
 
-/// Lets the files of copies go, as far as nobody has their volumes mounted. Writers on other machines notice at once.
+/// Releases the backing files of replicas whose volumes are not mounted. Primaries on other machines notice immediately.
 pub(super) fn take_down() {
     if podium_init::native::is_native() {
         // sysfs lists the host's arrays.

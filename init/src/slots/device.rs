@@ -1,4 +1,4 @@
-//! A partition with slots: reads it, and carries out what [`super::plan`] wants.
+//! Boot slot I/O: reads an EFI system partition and executes the write plans from [`super::plan`].
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,44 +14,44 @@ use super::plan::{self, NoSpace, Step};
 use super::{LOADER, Rename, Slot, chosen};
 use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
-/// What is copied and compared at once.
+/// Chunk size for copying and verification.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Why slots cannot be read or written.
+/// Error reading or writing boot slots.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotsError {
     /// The device cannot be opened.
     #[error("opening the partition")]
     Open(#[source] io::Error),
-    /// What is on it makes no sense.
+    /// The file system is unreadable or corrupt.
     #[error("reading the partition")]
     Damaged(#[from] FatError),
-    /// It is full.
-    #[error("the partition has too little room")]
+    /// The partition is full.
+    #[error("not enough space on the EFI system partition")]
     NoRoom(#[from] NoSpace),
     /// There is no such image.
     #[error("the partition has no image of {0}")]
     NoSlot(OsImageId),
-    /// The image that runs is not written over.
+    /// The running image must not be overwritten.
     #[error("{0} runs")]
     Runs(OsImageId),
     /// There is no boot manager where the firmware looks for it.
     #[error("the partition has no {LOADER}")]
     NoLoader,
-    /// The device does not take it.
     #[error("writing to the partition")]
     Write(#[source] io::Error),
     /// The image cannot be read.
     #[error("reading the image")]
     Image(#[source] io::Error),
-    /// The disk has lost something.
-    #[error("the disk does not give back what was written at its sector {0}")]
+    /// Read-back verification failed.
+    #[error("verification failed: the data read back at sector {0} differs from what was written")]
     Differs(u64),
 }
 
-/// An EFI system partition, opened. Synchronous: call it from a blocking thread.
+/// An open EFI system partition. All calls block.
 ///
-/// There must be one writer at a time: the node while it stages, which it does only if the version that runs is blessed; PID 1 otherwise.
+/// Only one process may write at a time: the node while staging, which it does only if the running version is marked good, and otherwise
+/// PID 1.
 #[derive(Debug)]
 pub struct Partition {
     disk: PartitionView,
@@ -60,18 +60,15 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// A block device, or a file in tests.
+    /// Opens a block device, or a file in tests.
     ///
     /// # Errors
-    /// It cannot be opened, or holds no file system that slots can be in.
+    /// Fails if it cannot be opened or has no usable FAT32 file system.
     pub fn open(path: &Path) -> Result<Self, SlotsError> {
         Self::open_inside(path, 0)
     }
 
-    /// One that begins at this byte of a disk's image.
-    ///
-    /// # Errors
-    /// As [`Partition::open`].
+    /// Like [`Partition::open`], for a partition at a byte offset in a disk image.
     pub fn open_inside(path: &Path, start: u64) -> Result<Self, SlotsError> {
         let file = File::options().read(true).write(true).open(path).map_err(SlotsError::Open)?;
         let disk = PartitionView { file, start };
@@ -80,20 +77,17 @@ impl Partition {
         Ok(Self { disk, volume, slots })
     }
 
-    /// The images in it, oldest first.
+    /// Returns the slots, oldest first.
     pub fn slots(&self) -> &[Slot] {
         &self.slots
     }
 
-    /// The largest image for which there is room beside all others.
+    /// Returns the size of the largest image that fits alongside the existing ones.
     pub fn free_bytes(&self) -> u64 {
         (self.volume.free().len() as u64).saturating_mul(self.volume.cluster_bytes())
     }
 
-    /// An image's bytes.
-    ///
-    /// # Errors
-    /// There is no such image.
+    /// Returns a reader for a slot's image.
     pub fn read(&self, image: OsImageId) -> Result<impl Read + use<>, SlotsError> {
         let slots = self.volume.slots();
         let slot = slots.into_iter().find(|(slot, _)| slot.image == image);
@@ -101,12 +95,9 @@ impl Partition {
         self.reader(&name)
     }
 
-    /// Writes an image beside all others, syncs, reads it back, and lets it rest in the other slot.
-    ///
-    /// # Errors
-    /// [`SlotsError`]. Whatever the error, the version that runs is as it was.
+    /// Writes an image to free space, syncs and verifies it, and makes it the inactive slot. An error never affects the running version.
     pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<OsImageId, SlotsError> {
-        // The version that runs is blessed, so it is what the boot manager would choose.
+        // The running version is marked good, so it is the boot manager's default.
         let kept = chosen(&self.slots);
         let bytes = image.metadata().map_err(SlotsError::Image)?.len();
         let head = read(image, 0..bytes.min(HEAD_BYTES as u64)).map_err(SlotsError::Image)?;
@@ -118,10 +109,7 @@ impl Partition {
         self.carry_out(steps, image).map(|()| id)
     }
 
-    /// The same for the boot manager. Nothing is written if it is the same already.
-    ///
-    /// # Errors
-    /// [`SlotsError`]. Whatever the error, one of the two is there.
+    /// Replaces the boot manager, unless it is unchanged. After an error, either the old or the new one is intact.
     pub fn replace_loader(&mut self, loader: &[u8]) -> Result<bool, SlotsError> {
         let (folder, name) = self.volume.file(LOADER).ok_or(SlotsError::NoLoader)?;
         let mut known = Vec::new();
@@ -129,7 +117,7 @@ impl Partition {
             .reader(&name)?
             .take((loader.len() as u64).saturating_add(1))
             .read_to_end(&mut known);
-        // One that cannot be read is to be written again.
+        // Rewrite the boot manager if it is unreadable.
         if known_bytes.is_ok() && known == loader {
             return Ok(false);
         }
@@ -138,10 +126,7 @@ impl Partition {
         Ok(true)
     }
 
-    /// Gives slots other names. Nothing is written if all have them, and no cut has left anything.
-    ///
-    /// # Errors
-    /// [`SlotsError`].
+    /// Renames slots. Writes nothing if the names already match and no power loss has left stale entries.
     pub fn rename(&mut self, renames: &[Rename]) -> Result<(), SlotsError> {
         let steps = plan::rename(&self.volume, renames)?;
         if steps.is_empty() {
@@ -163,7 +148,7 @@ impl Partition {
         })
     }
 
-    /// Does everything, and looks at the result.
+    /// Executes a write plan and rereads the partition.
     fn carry_out(&mut self, steps: Vec<Step>, image: &dyn ReadAt) -> Result<(), SlotsError> {
         for step in steps {
             match step {
@@ -196,7 +181,7 @@ impl Partition {
     }
 }
 
-/// Pieces of an image, and where on the disk each belongs.
+/// Splits a range of an image into chunks, each with its disk offset.
 fn pieces(at: u64, from: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
     let Range { start, end } = from;
     let starts = (start..end).step_by(PIECE_BYTES);
@@ -216,7 +201,7 @@ fn read(from: &dyn ReadAt, range: Range<u64>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A partition as a disk of its own.
+/// A view of a disk with offsets relative to the partition's start.
 #[derive(Debug)]
 struct PartitionView {
     file: File,
@@ -228,7 +213,7 @@ impl PartitionView {
         self.file.write_all_at(bytes, self.start.saturating_add(at))
     }
 
-    /// What is read afterwards comes from the disk, and not from memory.
+    /// Syncs and drops the page cache, so that later reads come from the disk.
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
@@ -241,12 +226,12 @@ impl ReadAt for PartitionView {
     }
 }
 
-/// A file's bytes, cluster by cluster.
+/// Reads a file cluster by cluster.
 struct Reader {
     disk: PartitionView,
-    /// Where the rest is, the next piece last.
+    /// Remaining disk ranges, in reverse order.
     left: Vec<Range<u64>>,
-    /// How much of it belongs to the file.
+    /// Remaining bytes of the file.
     bytes: u64,
 }
 

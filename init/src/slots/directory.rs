@@ -1,13 +1,13 @@
-//! The entries that a name takes in its folder ("FAT32 File System Specification", chapters 6 and 7), without I/O.
+//! FAT directory entry codec ("FAT32 File System Specification", chapters 6 and 7), without I/O.
 //!
-//! A name is an alias of eight and three letters, which also says where the file is, behind entries of 13 letters each with the long
-//! name, its end first. Whoever has lost those shows the alias, so they go after it and come with it.
+//! A file has a short (8.3) entry, which points to its data. Long name entries of 13 characters each precede it, in reverse order. Without
+//! them readers show the short alias, so they are written together with the short entry and removed after it.
 
 use std::ops::Range;
 
-/// One entry.
+/// A raw directory entry.
 pub(super) type Entry = [u8; 32];
-/// The first byte of an entry that is free, and of the first one behind the last name.
+/// First-byte markers for a free entry and for the end of the directory.
 pub(super) const FREE: u8 = 0xE5;
 pub(super) const END: u8 = 0;
 
@@ -15,28 +15,28 @@ const LONG: u8 = 0x0F;
 const LABEL: u8 = 0x08;
 const FOLDER: u8 = 0x10;
 const ARCHIVE: u8 = 0x20;
-/// In an entry's first byte: it has the long name's end.
+/// Flag in the first byte of the entry with the last part of a long name.
 const LAST: u8 = 0x40;
-/// Longer names have no file of ours.
+/// Maximum number of long name entries. No Podium file has a longer name.
 const LONG_ENTRIES_MAX: u8 = 20;
-/// 1 January 1980. A slot's dates mean nothing.
+/// 1 January 1980. Slot timestamps are unused.
 const DATE: [u8; 2] = [0x21, 0];
 
-/// What a name is of.
+/// Type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     File,
     Folder,
-    /// The volume's label, or a folder's own entry or its parent's: it takes room.
+    /// The volume label or a dot entry, which matters only because it occupies space.
     Other,
 }
 
-/// A name, and what it leads to.
+/// A decoded directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Name {
-    /// The long name, or else the alias.
+    /// The long name, or the short alias if there is none.
     pub(super) text: String,
-    /// The entries that it takes; the last one has the alias.
+    /// Indexes of the raw entries. The last is the short entry.
     pub(super) entries: Range<usize>,
     pub(super) alias: [u8; 11],
     pub(super) kind: Kind,
@@ -46,13 +46,13 @@ pub(super) struct Name {
 }
 
 impl Name {
-    /// The entry that makes it a name.
+    /// Index of the short entry, whose presence makes the file exist.
     pub(super) fn head(&self) -> usize {
         self.entries.end.saturating_sub(1)
     }
 }
 
-/// All names of a folder.
+/// Decodes all entries of a directory.
 pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
     let mut found = Vec::new();
     for (index, entry) in entries.iter().enumerate() {
@@ -84,7 +84,7 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
     found
 }
 
-/// The long name in front of an alias, and where it begins.
+/// Decodes the long name that precedes a short entry, and returns it with its first index.
 fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)> {
     let mut letters = Vec::new();
     for ordinal in 1..=LONG_ENTRIES_MAX {
@@ -104,7 +104,7 @@ fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)>
     None
 }
 
-/// Where in an entry the 13 letters are.
+/// Byte offsets of the 13 characters in a long name entry.
 fn letter_places() -> impl Iterator<Item = usize> {
     (1..11).chain(14..26).chain(28..32).step_by(2)
 }
@@ -118,7 +118,7 @@ fn short_name(alias: &[u8; 11]) -> String {
     }
 }
 
-/// The entries of a file.
+/// Encodes the directory entries of a file.
 pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> Vec<Entry> {
     let sum = checksum(alias);
     let letters: Vec<u16> = text.encode_utf16().collect();
@@ -132,7 +132,7 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
         put(&mut entry, 0, &[order]);
         put(&mut entry, 11, &[LONG]);
         put(&mut entry, 13, &[sum]);
-        // Behind its end is one zero, and then nothing.
+        // The name ends with one NUL, followed by 0xFFFF padding.
         let letters = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
         for (place, letter) in letter_places().zip(letters) {
             put(&mut entry, place, &letter.to_le_bytes());
@@ -150,7 +150,7 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
     entries
 }
 
-/// Has an entry lead to another file.
+/// Sets an entry's first cluster and file size.
 pub(super) fn lead_to(entry: &mut Entry, first: u32, bytes: u32) {
     let [low, second, third, high] = first.to_le_bytes();
     put(entry, 20, &[third, high]);
@@ -158,7 +158,7 @@ pub(super) fn lead_to(entry: &mut Entry, first: u32, bytes: u32) {
     put(entry, 28, &bytes.to_le_bytes());
 }
 
-/// `PODIUM~N.EFI`, as none of the others is called.
+/// Returns an unused short name of the form `PODIUM~N.EFI`.
 pub(super) fn free_alias(others: &[Name]) -> Option<[u8; 11]> {
     (b'1'..=b'9')
         .map(|number| {
@@ -169,7 +169,7 @@ pub(super) fn free_alias(others: &[Name]) -> Option<[u8; 11]> {
         .find(|alias| others.iter().all(|other| other.alias != *alias))
 }
 
-/// Of an alias, in each entry of the long name that belongs to it.
+/// Short name checksum, stored in each of its long name entries.
 fn checksum(alias: &[u8; 11]) -> u8 {
     alias.iter().fold(0_u8, |sum, byte| sum.rotate_right(1).wrapping_add(*byte))
 }
@@ -182,7 +182,7 @@ fn short(entry: &Entry, at: usize) -> u16 {
     u16::from_le_bytes([byte(entry, at), byte(entry, at.saturating_add(1))])
 }
 
-/// A number whose halves are at these places.
+/// Reads a u32 whose high and low halves are at these offsets.
 fn long(entry: &Entry, high: usize, low: usize) -> u32 {
     (u32::from(short(entry, high)) << 16) | u32::from(short(entry, low))
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_as_it_is_written() {
+    fn directory_entry_round_trips() {
         for text in ["podium-0.1.0.efi", "podium-65535.0.10+3-0.efi", "thirteen.long"] {
             let entries = compose(text, b"PODIUM~1EFI", 0x12_3456, 7_000_000);
             let name = Name {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_its_long_part_shows_the_alias() {
+    fn missing_long_name_falls_back_to_short_name() {
         let mut entries = compose("podium-0.1.0.efi", b"PODIUM~1EFI", 5, 1);
         put(&mut entries[1], 0, &[FREE]);
         let found = names(&entries);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_takes_as_many_entries_with_a_counter_as_without() {
+    fn boot_counter_does_not_change_entry_count() {
         for name in ["podium-0.1.0.efi", "podium-0.1.0+0-0.efi", "podium2-65535.0.10+3-0.efi"] {
             assert_eq!(compose(name, b"PODIUM~1EFI", 5, 1).len(), 3, "{name}");
         }

@@ -1,6 +1,7 @@
-//! Reads a FAT32 file system: its geometry, its chains of clusters, and the tree of its names ("FAT32 File System Specification").
+//! FAT32 reader: geometry, cluster chains and directory tree ("FAT32 File System Specification").
 //!
-//! Nothing is believed that no name leads to. So what a power cut has left behind is free, and nothing can leak.
+//! A cluster counts as allocated only if it is reachable from a directory entry. Clusters orphaned by a power loss are therefore free, and
+//! space cannot leak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -12,24 +13,24 @@ use super::{FOLDER, Slot, read_name};
 use crate::os_image::{BuildId, HEAD_BYTES, Manifest, OsImageId};
 
 pub(super) const SECTOR_BYTES: u64 = 512;
-/// Entries of the table in a sector.
+/// FAT entries per sector.
 pub(super) const LINKS_PER_SECTOR: usize = 128;
-/// In the table: where a file ends, and what has a bad sector.
+/// FAT markers for the end of a chain and for a bad cluster.
 const LAST: u32 = 0x0FFF_FFFF;
 const LAST_FROM: u32 = 0x0FFF_FFF8;
 const BAD: u32 = 0x0FFF_FFF7;
-/// The upper four bits of an entry belong to nobody.
+/// The upper four bits of a FAT entry are reserved.
 const LINK: u32 = 0x0FFF_FFFF;
-/// With fewer clusters it is a FAT of another kind.
+/// A volume with fewer clusters is FAT12 or FAT16.
 const CLUSTERS_MIN: u64 = 65_525;
-/// A table for two gigabytes with the smallest clusters. A larger partition has larger ones, and is no slot's if it has not.
+/// FAT size for two gigabytes with the smallest clusters. A larger partition is supported only with larger clusters.
 const TABLE_SECTORS_MAX: u64 = 32 * 1024;
-/// What is read at once.
+/// Sectors per read.
 const PIECE_SECTORS: usize = 128;
-/// The head of the sector that says how much is free.
+/// Signature of the FSInfo sector, which stores the free cluster count.
 const INFORMATION: &[u8] = b"RRaA";
 
-/// Bytes at places: a disk, a file, or memory.
+/// Positioned reads from a disk, file or buffer.
 pub(super) trait ReadAt {
     fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()>;
 }
@@ -52,42 +53,41 @@ impl ReadAt for &[u8] {
 /// A partition whose file system cannot be used for slots.
 #[derive(Debug, thiserror::Error)]
 pub enum FatError {
-    /// The disk does not give it.
     #[error("reading the file system")]
     Read(#[source] io::Error),
-    /// Something else is there.
-    #[error("it holds no FAT32")]
+    /// The partition is not FAT32.
+    #[error("the file system is not FAT32")]
     Foreign,
-    /// Two names lead to the same clusters, and not to the same file.
+    /// Two different files are cross-linked.
     #[error("{0} shares its clusters with another file")]
     Shared(String),
-    /// A folder ends in nothing.
-    #[error("the folder {0:?} is broken")]
+    /// A directory's cluster chain is broken.
+    #[error("the directory {0:?} is corrupt")]
     Folder(String),
 }
 
-/// A folder, and where it is.
+/// A directory and its clusters.
 #[derive(Clone, Debug)]
 pub(super) struct Directory {
-    /// As `EFI/Linux`; empty for the root.
+    /// Path such as `EFI/Linux`; empty for the root.
     pub(super) path: String,
     pub(super) clusters: Vec<u32>,
     pub(super) entries: Vec<Entry>,
 }
 
-/// A file system as it was read.
+/// In-memory snapshot of a FAT32 file system's metadata.
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
     pub(super) sectors_per_cluster: u64,
-    /// The first sector of each copy of the table.
+    /// The first sector of each copy of the FAT.
     pub(super) tables: Vec<u64>,
     /// The first sector of cluster 2.
     clusters_at: u64,
-    /// The sector that says how much is free, and what it says.
+    /// Number and contents of the FSInfo sector.
     pub(super) information: Option<(u64, Vec<u8>)>,
-    /// For each cluster, which one follows: the whole table, which may have more than there are clusters.
+    /// The complete FAT: each cluster's successor. May have more entries than there are clusters.
     pub(super) links: Vec<u32>,
-    /// For each cluster, whether a name leads to it. They are counted from 2.
+    /// Whether each cluster is reachable from a directory entry. Cluster numbers start at 2.
     used: Vec<bool>,
     folders: Vec<Directory>,
     /// The build ID of each slot's file, by its first cluster.
@@ -99,7 +99,7 @@ impl Volume {
     pub(super) fn read(disk: &dyn ReadAt) -> Result<Self, FatError> {
         let (mut volume, root) = Self::read_geometry(disk)?;
         let mut open = vec![(String::new(), root)];
-        // A power cut may leave a file two names.
+        // A power loss can leave a file with two directory entries.
         let mut files = BTreeSet::new();
         while let Some((path, first)) = open.pop() {
             let (clusters, whole) = volume.claim(first, &path)?;
@@ -127,7 +127,7 @@ impl Volume {
         Ok(volume)
     }
 
-    /// The boot sector and the table; and the root's first cluster.
+    /// Reads the boot sector and the FAT. Also returns the root directory's first cluster.
     fn read_geometry(disk: &dyn ReadAt) -> Result<(Self, u32), FatError> {
         let boot = read_sectors(disk, 0, 1)?;
         let [byte, short, long] = [1, 2, 4].map(|length| {
@@ -192,7 +192,7 @@ impl Volume {
         Ok(entries)
     }
 
-    /// Takes the clusters of a file or folder, up to where the chain breaks, if it does.
+    /// Marks the clusters of a file or directory as used, up to any break in the chain.
     fn claim(&mut self, first: u32, path: &str) -> Result<(Vec<u32>, bool), FatError> {
         let (clusters, whole) = self.chain(first);
         for cluster in &clusters {
@@ -204,11 +204,11 @@ impl Volume {
         Ok((clusters, whole))
     }
 
-    /// The clusters from this one on, and whether the last one says that it is the last.
+    /// Follows a cluster chain. Also returns whether it is properly terminated.
     pub(super) fn chain(&self, first: u32) -> (Vec<u32>, bool) {
         let mut clusters = Vec::new();
         let mut next = first;
-        // A circle ends when it has more clusters than there are.
+        // Bound the length, in case the chain has a cycle.
         while next >= 2 && place(next) < self.used.len() && clusters.len() < self.used.len() {
             let link = self.links.get(place(next)).copied().unwrap_or_default();
             clusters.push(next);
@@ -220,7 +220,7 @@ impl Volume {
         (clusters, false)
     }
 
-    /// The clusters that no name leads to, in order. Whatever the table says of them, they are free.
+    /// Returns the unreachable clusters, in order. They are free even if the FAT marks them as allocated.
     pub(super) fn free(&self) -> Vec<u32> {
         let clusters = (0_u32..).zip(self.links.iter().zip(&self.used)).skip(2);
         let free = clusters.filter(|(_, (link, used))| !**used && (**link & LINK) != BAD);
@@ -237,12 +237,12 @@ impl Volume {
         )
     }
 
-    /// A folder by its path, in which case does not matter.
+    /// Looks up a directory by case-insensitive path.
     pub(super) fn folder(&self, path: &str) -> Option<&Directory> {
         self.folders.iter().find(|folder| folder.path.eq_ignore_ascii_case(path))
     }
 
-    /// A file by its path, and its folder.
+    /// Looks up a file by path, and returns it with its directory.
     pub(super) fn file(&self, path: &str) -> Option<(&Directory, Name)> {
         let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
         let folder = self.folder(folder)?;
@@ -251,7 +251,7 @@ impl Volume {
         names.find(is_it).map(|name| (folder, name))
     }
 
-    /// The slots, oldest first. Of one with several names the one that counts.
+    /// Returns the slots, oldest first. For a slot with several names, returns the authoritative one.
     pub(super) fn slots(&self) -> Vec<(Slot, Name)> {
         let Some(folder) = self.folder(FOLDER) else { return Vec::new() };
         slots(&directory::names(&folder.entries), &self.builds, |name| {
@@ -263,7 +263,7 @@ impl Volume {
     }
 }
 
-/// The slots among names whose files are whole.
+/// Extracts the slots from directory entries, skipping incomplete files.
 fn slots(
     names: &[Name],
     builds: &BTreeMap<u32, BuildId>,
@@ -276,7 +276,7 @@ fn slots(
         let slot = Slot { image, rebuild: stem.rebuild, tries, bytes: name.bytes };
         match found.iter_mut().find(|(known, _)| known.stem() == stem || known.image == image) {
             _ if !is_whole(name) => {}
-            // What a cut has interrupted was on its way to the one that says more.
+            // After an interrupted rename, the higher-ranked name is the intended one.
             Some(known) if rank(&slot) > rank(&known.0) => *known = (slot, name.clone()),
             Some(_) => {}
             None => found.push((slot, name.clone())),
@@ -290,7 +290,7 @@ fn rank(slot: &Slot) -> (bool, u16, u16) {
     slot.tries.map_or((true, 0, 0), |tries| (false, tries.done, tries.left))
 }
 
-/// Has a cluster lead to another one in a table; without one it is the last.
+/// Sets a cluster's successor in the FAT. `None` ends the chain.
 pub(super) fn link(links: &mut [u32], cluster: u32, next: Option<u32>) {
     if let Some(link) = links.get_mut(place(cluster)) {
         *link = (*link & !LINK) | next.unwrap_or(LAST);
@@ -304,7 +304,7 @@ fn place(cluster: u32) -> usize {
 fn read_sectors(disk: &dyn ReadAt, from: u64, count: u64) -> Result<Vec<u8>, FatError> {
     let mut bytes = Vec::new();
     let end = from.saturating_add(count);
-    // Piece by piece, so that a number that is wrong costs no memory.
+    // Read in chunks, so that a corrupt count cannot cause a huge allocation.
     for first in (from..end).step_by(PIECE_SECTORS) {
         let sectors = end.saturating_sub(first).min(PIECE_SECTORS as u64);
         let mut piece =
@@ -320,7 +320,7 @@ fn number(bytes: &[u8], at: usize, length: usize) -> u64 {
     field.fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
-/// For the fuzzer: reads a partition that may hold anything.
+/// Fuzzer entry point: parses arbitrary bytes as a partition.
 pub fn fuzz(disk: &[u8]) {
     let _ = Volume::read(&disk).map(|volume| volume.slots());
 }

@@ -1,9 +1,10 @@
-//! From a wish to the sectors to write, in their order: without I/O.
+//! Crash-safe FAT32 write planner for boot slots: turns an operation into ordered sector writes, without I/O.
 //!
-//! Power may fail before, after and within each step, where a disk has written some of the sectors since the last [`Step::Sync`] and
-//! others not. So a name appears, changes or goes by the write of one sector, and only when what it leads to is on the disk.
+//! Power may fail at any point, leaving any subset of the sectors written since the last [`Step::Sync`]. A directory entry is therefore
+//! created, changed or removed by a single sector write, and only after its data is durable.
 //!
-//! Firmware counts tries by writing a name anew behind all others. [`SLOT_SECTOR`] keeps old and new within one sector.
+//! Firmware counts boot attempts by appending a renamed entry after all others. [`SLOT_SECTOR`] keeps the old and new entries in one
+//! sector.
 
 use std::ops::Range;
 
@@ -12,46 +13,45 @@ use super::fat32::{Directory, LINKS_PER_SECTOR, Volume, link};
 use super::{BootCounter, FOLDER, Rename, Stem, read_name};
 use crate::os_image::{OsImageId, OsVersion};
 
-/// Entries of a folder in a sector.
+/// Directory entries per sector.
 const ENTRIES_PER_SECTOR: usize = 16;
-/// The sector of the folder where staged images get their names. In the first one are the folder's own entries; here two slots take six
-/// entries, and the nine that firmware adds while it counts to three have room as well.
+/// The directory sector for the entries of staged images. The first sector holds the dot entries. This one fits six entries for two slots,
+/// plus the nine that firmware adds over three boot attempts.
 const SLOT_SECTOR: usize = 1;
-/// How much is free, for other drivers: they count for themselves.
+/// FSInfo value for an unknown free count, which makes other drivers recount.
 const UNKNOWN: [u8; 8] = [0xFF; 8];
-/// Where that stands in its sector.
+/// Offset of the free count in the FSInfo sector.
 const FREE_AT: usize = 488;
 
-/// One step of writing to a partition. `from` are bytes of the image.
+/// One step of a write plan. `from` is a byte range of the image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Write these whole sectors from that sector on.
+    /// Write whole sectors, starting at the given sector.
     Write { sector: u64, bytes: Vec<u8> },
     /// Write these bytes of the image.
     Copy { sector: u64, from: Range<u64> },
-    /// Everything before must be on the disk before anything after.
+    /// Barrier: earlier writes must be durable before later ones start.
     Sync,
-    /// What is on the disk there is what was copied.
+    /// Read back the copied data and verify it.
     Compare { sector: u64, from: Range<u64> },
 }
 
-/// It does not fit.
+/// The partition has no space for a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoSpace {
-    /// The file.
-    #[error("there is room for {free} bytes; it has {bytes}")]
+    /// Not enough free clusters.
+    #[error("{free} bytes are free, but {bytes} are needed")]
     File {
-        /// Of the file.
+        /// Size of the file.
         bytes: u64,
-        /// What is free.
         free: u64,
     },
-    /// Its name.
-    #[error("the folder {FOLDER} is full: delete what is not Podium's")]
+    /// No free directory entry.
+    #[error("the directory {FOLDER} is full: delete files that do not belong to Podium")]
     Name,
 }
 
-/// Writes an image, and has its name, at rest, take the place of those of all slots but `kept`.
+/// Plans writing an image as an inactive slot that replaces all slots except `kept`.
 pub(super) fn stage(
     volume: &Volume,
     version: OsVersion,
@@ -86,7 +86,7 @@ pub(super) fn stage(
     Ok(steps)
 }
 
-/// Writes a file anew beside what it holds, and has its name lead there.
+/// Plans replacing a file: writes the new contents to free space, then repoints its directory entry.
 pub(super) fn replace(
     volume: &Volume,
     folder: &Directory,
@@ -104,7 +104,7 @@ pub(super) fn replace(
     Ok(steps)
 }
 
-/// Gives slots other names, one after the other, and each only one. What cuts have left in the folder goes as well.
+/// Plans renaming slots in order, leaving one name per slot. Also removes stale entries left by a power loss.
 pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, NoSpace> {
     let Some(folder) = volume.folder(FOLDER) else { return Ok(Vec::new()) };
     let mut draft = DirectoryEditor::new(volume, folder);
@@ -132,22 +132,22 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
     Ok(draft.steps)
 }
 
-/// A file on the disk that has no name yet.
+/// File data that has no directory entry yet.
 struct UnlinkedFile {
     first: u32,
     bytes: u32,
-    /// The table with it, and without what no name led to.
+    /// The FAT with this file's chain added and orphaned clusters freed.
     links: Vec<u32>,
     steps: Vec<Step>,
 }
 
-/// Writes a file where nothing is, and looks whether it is there.
+/// Plans writing a file to free clusters and verifying it.
 fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     let free = volume.free();
     let free_bytes = (free.len() as u64).saturating_mul(volume.cluster_bytes());
     let no_room = NoSpace::File { bytes, free: free_bytes };
     let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_room)?;
-    // In one piece if there is one: firmware reads that at once.
+    // Prefer a contiguous run, which firmware reads in one operation.
     let is_one_piece = |piece: &&[u32]| match piece {
         [first, .., last] => (last.saturating_sub(*first) as usize).saturating_add(1) == count,
         [_] | [] => true,
@@ -180,7 +180,7 @@ fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     Ok(UnlinkedFile { first, bytes: file_bytes, links, steps })
 }
 
-/// Frees the clusters of files that have lost their names.
+/// Frees the clusters of unlinked files.
 fn release(volume: &Volume, links: &[u32], files: &[Name]) -> Vec<Step> {
     let mut without = links.to_vec();
     for cluster in files.iter().flat_map(|file| volume.chain(file.first).0) {
@@ -191,7 +191,7 @@ fn release(volume: &Volume, links: &[u32], files: &[Name]) -> Vec<Step> {
     steps
 }
 
-/// The sectors of the table that are different, in each of its copies.
+/// Returns writes for the changed sectors in each copy of the FAT.
 fn write_links(volume: &Volume, before: &[u32], after: &[u32]) -> Vec<Step> {
     let mut steps = Vec::new();
     for table in &volume.tables {
@@ -204,7 +204,7 @@ fn write_links(volume: &Volume, before: &[u32], after: &[u32]) -> Vec<Step> {
     steps
 }
 
-/// Other drivers count for themselves then.
+/// Invalidates the FSInfo free count, so that other drivers recount.
 fn forget_how_much_is_free(volume: &Volume) -> Option<Step> {
     let (sector, before) = volume.information.as_ref()?;
     let mut bytes = before.clone();
@@ -212,24 +212,24 @@ fn forget_how_much_is_free(volume: &Volume) -> Option<Step> {
     (bytes != *before).then_some(Step::Write { sector: *sector, bytes })
 }
 
-/// A file's new name.
+/// A directory entry to create.
 struct NewEntry {
     text: String,
     first: u32,
     bytes: u32,
 }
 
-/// A folder while it is changed.
+/// Edits a directory and accumulates the resulting write steps.
 struct DirectoryEditor<'a> {
     volume: &'a Volume,
     folder: &'a Directory,
-    /// As they are after the steps.
+    /// The entries after all steps so far.
     entries: Vec<Entry>,
     steps: Vec<Step>,
 }
 
 impl<'a> DirectoryEditor<'a> {
-    /// With nothing behind the last name: who adds one takes what follows for names.
+    /// Starts by clearing everything after the end marker, which would otherwise look like valid entries once one is appended.
     fn new(volume: &'a Volume, folder: &'a Directory) -> Self {
         let mut entries = folder.entries.clone();
         let end = entries.iter().position(is_end).unwrap_or(entries.len());
@@ -239,7 +239,7 @@ impl<'a> DirectoryEditor<'a> {
         draft
     }
 
-    /// Writes the sectors that are to be different.
+    /// Adds write steps for the changed sectors.
     fn save(&mut self, entries: Vec<Entry>) {
         let before = self.steps.len();
         let (volume, clusters) = (self.volume, &self.folder.clusters);
@@ -258,8 +258,8 @@ impl<'a> DirectoryEditor<'a> {
         self.entries = entries;
     }
 
-    /// Adds a name and takes others away: in one write, if they are in one sector. `sector` is where the new one should be; otherwise
-    /// it is where an old one was.
+    /// Adds an entry and removes others, in a single write if they share a sector. `sector` is the preferred sector for the new entry; by
+    /// default it goes where an old one was.
     fn exchange(
         &mut self,
         is_old: impl Fn(&Name) -> bool,
@@ -278,7 +278,7 @@ impl<'a> DirectoryEditor<'a> {
                 .chain(0..sectors)
                 .find_map(|sector| place(&names, &old, sector, new.len()))
                 .ok_or(NoSpace::Name)?;
-            // Nothing before it may say that there is no more.
+            // No earlier entry may be an end-of-directory marker.
             let mut entries = self.entries.clone();
             let before = sector_of(at).saturating_mul(ENTRIES_PER_SECTOR);
             entries.iter_mut().take(before).filter(|entry| is_end(entry)).for_each(free);
@@ -297,7 +297,7 @@ impl<'a> DirectoryEditor<'a> {
         Ok(())
     }
 
-    /// Frees what belongs to no name, and ends the folder behind the last one.
+    /// Frees orphaned entries and ends the directory after the last file.
     fn tidy(&mut self) {
         let names = directory::names(&self.entries);
         let end = names.iter().map(|name| name.entries.end).max().unwrap_or(0);
@@ -313,7 +313,7 @@ impl<'a> DirectoryEditor<'a> {
     }
 }
 
-/// The first place in a sector where so many entries are free, or will be by the same write.
+/// Finds the first run of `count` entries in a sector that are free or will be freed by the same write.
 fn place(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<usize> {
     let stays = |name: &&Name| !old.contains(name) || sector_of(name.head()) != sector;
     let is_taken = |at: usize| names.iter().filter(stays).any(|name| name.entries.contains(&at));
@@ -322,7 +322,7 @@ fn place(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<u
     (from..=last).find(|at| !(*at..at.saturating_add(count)).any(is_taken))
 }
 
-/// Frees those entries of a name that are in one sector with the last, which makes it a name.
+/// Frees those entries of a file that share a sector with its short entry, which deletes the file.
 fn take_away(entries: &mut [Entry], name: &Name) {
     let sector = sector_of(name.head());
     for at in name.entries.clone().filter(|at| sector_of(*at) == sector) {

@@ -1,5 +1,5 @@
-//! What power cuts leave of a partition, also those in the midst of the firmware's counting: judged by `fatfs`, which shares no code with
-//! ours, and by a [`loader`] that is a model of the real one.
+//! Crash consistency tests for boot slots, including power loss during the firmware's boot counting. Results are checked with the
+//! independent `fatfs` crate and a model of the boot manager ([`loader`]).
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read as _, Write as _};
@@ -16,12 +16,12 @@ use disk::Disk;
 mod disk;
 mod loader;
 
-/// As small as FAT32 can be with a machine's clusters.
+/// The smallest FAT32 volume with the production cluster size.
 const PARTITION_BYTES: usize = 70 << 20;
 const BOOT_MANAGER: &[u8] = b"a boot manager";
 const CONFIG: &[u8] = b"kind: MachineConfig\n";
 
-/// A new machine's partition.
+/// The partition of a freshly installed machine.
 static INSTALLED: LazyLock<Disk> = LazyLock::new(|| {
     let mut bytes = Cursor::new(vec![0; PARTITION_BYTES]);
     let options =
@@ -63,11 +63,11 @@ fn slots_of(disk: &Disk) -> Vec<Slot> {
     volume.slots().into_iter().map(|(slot, _)| slot).collect()
 }
 
-/// A machine, as far as its partition goes.
+/// Model of a machine's boot state.
 #[derive(Clone)]
 struct Machine {
     disk: Disk,
-    /// The boot manager's variable.
+    /// The boot manager's one-shot variable.
     once: Option<String>,
     running: OsImageId,
 }
@@ -80,7 +80,7 @@ impl Machine {
         machine
     }
 
-    /// Whatever the boot manager starts; PID 1 then settles.
+    /// Boots the image that the boot manager selects, then runs PID 1's slot cleanup.
     fn boot(&mut self) {
         let once = self.once.take();
         let boot = loader::boot(&self.disk, once.as_deref()).expect("something boots");
@@ -90,7 +90,7 @@ impl Machine {
         self.rename(&settled.renames, |_| {});
     }
 
-    /// `cut` sees the machine as it is if the power goes in between.
+    /// Executes the steps, and calls `cut` with each state that a power loss could leave.
     fn carry_out(&mut self, steps: &[Step], image: &[u8], mut cut: impl FnMut(Self)) {
         for disk in self.disk.cuts(steps, image) {
             cut(Self { disk, ..self.clone() });
@@ -124,7 +124,7 @@ impl Machine {
         assert_eq!(chosen(&slots_of(&self.disk)), Some(self.running));
     }
 
-    /// It boots one of these, and can then be upgraded as if nothing had been.
+    /// Asserts that the machine boots one of these images and can then be upgraded normally.
     fn recovers(mut self, allowed: &[OsImageId]) {
         self.boot();
         assert!(allowed.contains(&self.running), "{} runs, and not {allowed:?}", self.running);
@@ -138,7 +138,7 @@ impl Machine {
 }
 
 #[test]
-fn whenever_the_power_goes_one_of_two_versions_boots() {
+fn old_or_new_version_boots_after_any_power_loss() {
     let [one, two, three] = [1, 2, 3].map(version);
     let mut machine = Machine::new();
     machine.bless(|cut| cut.recovers(&[one]));
@@ -151,7 +151,7 @@ fn whenever_the_power_goes_one_of_two_versions_boots() {
     machine.boot();
     machine.bless(|cut| cut.recovers(&[two, three]));
     assert_eq!(machine.running, three);
-    // And back.
+    // Roll back.
     machine.order(two, |cut| cut.recovers(&[two, three]));
     machine.boot();
     assert_eq!(machine.running, two);
@@ -161,7 +161,7 @@ fn whenever_the_power_goes_one_of_two_versions_boots() {
 }
 
 #[test]
-fn builds_of_one_version_roll_out_and_back_through_every_power_cut() {
+fn rebuild_upgrade_and_rollback_survive_any_power_loss() {
     let mut machine = Machine::new();
     machine.bless(|_| {});
     // Build IDs are hashes: their order must not matter.
@@ -220,7 +220,7 @@ fn running_image_matches_its_own_build_or_an_unreadable_manifest() {
 }
 
 #[test]
-fn an_image_that_hangs_uses_up_its_tries_wherever_counting_is_cut_off() {
+fn hanging_image_exhausts_attempts_despite_power_loss() {
     let mut machine = Machine::new();
     for minor in 2..5 {
         machine.bless(|_| {});
@@ -228,7 +228,7 @@ fn an_image_that_hangs_uses_up_its_tries_wherever_counting_is_cut_off() {
         machine.order(version(minor), |_| {});
         let before = machine.running;
         let mut disks = vec![machine.disk.clone()];
-        // Three boots, each of which may be cut off while the firmware writes.
+        // Three boots, each of which may lose power while the firmware writes.
         for _ in 0..3 {
             let cuts = |disk: &Disk| {
                 let boot = loader::boot(disk, None).expect("something boots");
@@ -250,7 +250,7 @@ fn an_image_that_hangs_uses_up_its_tries_wherever_counting_is_cut_off() {
 }
 
 #[test]
-fn a_version_that_failed_is_named_with_its_tries_at_every_later_boot() {
+fn failed_version_and_attempts_are_reported_on_later_boots() {
     let mut machine = Machine::new();
     machine.bless(|_| {});
     machine.stage(version(2), |_| {});
@@ -269,7 +269,7 @@ fn a_version_that_failed_is_named_with_its_tries_at_every_later_boot() {
 }
 
 #[test]
-fn a_hundred_upgrades_leak_nothing() {
+fn repeated_upgrades_leak_no_space() {
     let mut machine = Machine::new();
     for minor in 2..102 {
         machine.bless(|_| {});
@@ -285,7 +285,7 @@ fn a_hundred_upgrades_leak_nothing() {
 }
 
 #[test]
-fn the_boot_manager_is_replaced_as_safely() {
+fn boot_manager_replacement_survives_power_loss() {
     let machine = Machine::new();
     let volume = Volume::read(&machine.disk).expect("a volume");
     let (folder, name) = volume.file(LOADER).expect("the boot manager");
@@ -301,7 +301,7 @@ fn the_boot_manager_is_replaced_as_safely() {
 }
 
 #[test]
-fn a_partition_of_a_file_is_staged_into_and_read_back() {
+fn staged_image_reads_back_from_file_backed_partition() {
     let folder = tempfile::tempdir().expect("a folder");
     let (path, new) = (folder.path().join("partition"), folder.path().join("image"));
     std::fs::write(&path, INSTALLED.bytes()).expect("written");
@@ -330,13 +330,13 @@ fn a_partition_of_a_file_is_staged_into_and_read_back() {
 }
 
 #[test]
-fn what_is_no_fat32_is_refused() {
+fn non_fat32_partition_is_rejected() {
     let refused = |bytes: &[u8]| Volume::read(&bytes).expect_err("no volume").to_string();
-    assert_eq!(refused(&[0; 512]), "it holds no FAT32");
+    assert_eq!(refused(&[0; 512]), "the file system is not FAT32");
     assert_eq!(refused(&[]), "reading the file system");
 }
 
-/// Some of four slots, two of which are builds of one version.
+/// Generates subsets of four slots, two of which are builds of one version.
 fn some_slots() -> impl Strategy<Value = Vec<Slot>> {
     let tries = proptest::option::of((0..4_u16, 0..4_u16));
     proptest::collection::btree_map(1..5_u16, tries, 1..4).prop_map(|slots: BTreeMap<_, _>| {
@@ -361,7 +361,7 @@ fn renamed(slots: &[Slot], renames: &[Rename]) -> Vec<Slot> {
 
 proptest! {
     #[test]
-    fn settling_and_blessing_again_gives_nothing(slots in some_slots(), running: prop::sample::Index) {
+    fn post_boot_cleanup_and_blessing_are_idempotent(slots in some_slots(), running: prop::sample::Index) {
         let running = running.get(&slots).image;
         let settled = settle(&slots, running);
         let after = renamed(&slots, &settled.renames);
@@ -373,7 +373,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_preferred_boots_next(slots in some_slots(), running: prop::sample::Index, wanted: prop::sample::Index) {
+    fn preferred_version_boots_next(slots in some_slots(), running: prop::sample::Index, wanted: prop::sample::Index) {
         let (running, wanted) = (running.get(&slots).image, wanted.get(&slots).image);
         let Ok(wish) = prefer(&slots, running, wanted.version) else {
             prop_assert_eq!(running, wanted);

@@ -1,9 +1,9 @@
-//! How `node` is linked. It lies in the initramfs, so each of its bytes is memory of every machine.
+//! Linker flags for `node`. The binary is in the initramfs, so its size costs memory on every machine.
 
 fn main() {
-    // Each crate has its own copy of what is generic, and most copies are the same instructions.
+    // Fold identical code: each crate instantiates its own copy of generics, and most are identical.
     println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
-    // Where the program lies is still left to chance; what must be changed for that takes a fiftieth of the room.
+    // Packed relocations keep ASLR and take a fiftieth of the space.
     println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     println!("cargo::rerun-if-changed=build.rs");
 }

@@ -1,4 +1,4 @@
-//! One disk of the machine: which files of volumes it has, and how much of it is left for more.
+//! Volume files and free space accounting for one disk.
 
 use std::fs;
 use std::io;
@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{DiskError, failed};
 
-/// Of STATE, so many hundredths are never given to volumes: unused images are deleted below 15, pods are evicted below 10.
+/// Share of STATE that volumes may not use. Image garbage collection starts below 15 % free, and pod eviction below 10 %.
 const STATE_KEPT_PERCENT: u64 = 20;
-/// And never less than the store needs for its log and two snapshots.
+/// Minimum reserve on STATE: space for the store's log and two snapshots.
 const STATE_KEPT_BYTES: u64 = 512 << 20;
-/// Of another disk: for the tables that say where the files' blocks are, which grow as they are written.
+/// Reserve on other disks, for extent trees, which grow as files are written.
 const OTHER_KEPT_PERCENT: u64 = 1;
 
-/// What a file holds. Its name's extension says so, and nothing that a pod can write.
+/// The kind of a volume file. It is derived from the file extension, never from data that a pod can write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileKind {
-    /// Whatever its pods have written; such bytes are never given to the kernel as a file system.
+    /// A raw block volume. Pods control its contents, so it is never mounted as a file system.
     pub(crate) block: bool,
     pub(crate) purpose: Purpose,
 }
@@ -25,20 +25,20 @@ pub(crate) struct FileKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Volume,
-    /// It is only read, so its holes need no room.
+    /// A read-only snapshot, whose holes need no reserved space.
     Snapshot,
-    /// One of a mirrored volume's.
+    /// A replica of a replicated volume.
     Copy,
 }
 
 impl FileKind {
-    /// Where in the file the volume's own bytes begin.
+    /// The offset of the volume data in the file.
     pub(crate) fn head_bytes(self) -> u64 {
         if self.purpose == Purpose::Copy { crate::replicated::HEAD_BYTES } else { 0 }
     }
 }
 
-/// On disks, so never changed.
+/// File extensions. They are part of the on-disk format and must not change.
 const FORMS: [(&str, FileKind); 6] = [
     ("ext4", FileKind { block: false, purpose: Purpose::Volume }),
     ("block", FileKind { block: true, purpose: Purpose::Volume }),
@@ -48,22 +48,21 @@ const FORMS: [(&str, FileKind); 6] = [
     ("block-copy", FileKind { block: true, purpose: Purpose::Copy }),
 ];
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     /// Empty for STATE.
     pub(crate) name: String,
-    /// Of the files; made with the first of them.
+    /// The directory of the volume files, created with the first file.
     pub(crate) folder: PathBuf,
 }
 
-/// A file that is whole.
+/// A completely written volume file.
 #[derive(Debug)]
 pub(crate) struct VolumeFile {
     pub(crate) disk: Disk,
     pub(crate) path: PathBuf,
     pub(crate) form: FileKind,
-    /// Without its head.
+    /// The size without the header.
     pub(crate) bytes: u64,
 }
 
@@ -79,12 +78,12 @@ impl Disk {
         self.folder.join(name).with_extension(extension)
     }
 
-    /// Where a file is while it is made.
+    /// The temporary path of a file that is being created.
     pub(crate) fn unfinished(&self, name: &str) -> PathBuf {
         self.folder.join(name).with_extension("new")
     }
 
-    /// A disk that cannot be read is an error, and not one without the file.
+    /// Finds a volume file. An unreadable disk is an error, not a missing file.
     pub(crate) fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
         for (_, form) in FORMS {
             let path = self.path(name, form);
@@ -94,13 +93,13 @@ impl Disk {
                     return Ok(Some(VolumeFile { disk: self.clone(), path, form, bytes }));
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed("look at", &path)(error)),
+                Err(error) => return Err(failed("stat", &path)(error)),
             }
         }
         Ok(None)
     }
 
-    /// What new volumes can have.
+    /// The space available to new volumes.
     pub(crate) fn room_bytes(&self) -> Result<u64, DiskError> {
         let above = self.folder.parent().unwrap_or(&self.folder);
         let disk = rustix::fs::statvfs(above).map_err(failed("measure", above))?;
@@ -109,13 +108,12 @@ impl Disk {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(owed))
     }
 
-    /// The volumes that have holes, and how large those are. A loop device punches one where it is told to write zeroes, and cannot
-    /// be kept from that.
+    /// Lists volumes with holes, and the size of those holes. A loop device always punches a hole for a write-zeroes request.
     pub(crate) fn owed(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| is_volume(path)).filter_map(|path| {
             let file = fs::metadata(&path).ok()?;
-            // Blocks of 512 bytes, whatever the file system's are (stat(2)).
+            // `st_blocks` counts 512-byte units on every file system (stat(2)).
             Some((
                 path,
                 file.len()
@@ -125,7 +123,7 @@ impl Disk {
         })
     }
 
-    /// Puts the folder's names on the disk, and its own.
+    /// Syncs the directory and its parent.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.folder.ancestors().take(2).try_for_each(|folder| {
             fs::File::open(folder).and_then(|it| it.sync_all()).map_err(failed("sync", folder))
@@ -145,7 +143,7 @@ fn kept_bytes(is_state: bool, size_bytes: u64) -> u64 {
     }
 }
 
-/// Whether a folder is of another file system than the one above it.
+/// Whether a directory is on a different file system than its parent.
 pub(crate) fn is_mounted(folder: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
     device(folder).is_some_and(|own| Some(own) != folder.parent().and_then(device))
@@ -156,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn state_keeps_a_fifth_and_never_less_than_the_store_needs() {
+    fn state_reserve_is_a_fifth_with_a_minimum() {
         assert_eq!(kept_bytes(true, 100 << 30), 20 << 30);
         assert_eq!(kept_bytes(true, 1 << 30), 512 << 20);
         assert_eq!(kept_bytes(false, 100 << 30), 1 << 30);

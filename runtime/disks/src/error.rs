@@ -1,54 +1,48 @@
-//! Why something could not be done. Users read these words, in the events of their claims.
+//! Volume errors. Users see these messages in the Events of their PersistentVolumeClaims.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// See the module.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The name could be a path.
-    #[error("{0:?} is no name of a volume")]
+    /// The name is not safe to use in a path.
+    #[error("invalid volume name {0:?}")]
     Name(String),
-    /// No disk that is there has it.
+    /// No mounted disk has the volume.
     #[error("{0} is on no disk of this machine: the machine was reset, or a disk is missing")]
     Missing(String),
-    /// No disk has enough left.
+    /// No disk has enough free space.
     #[error("{} MiB are needed, and {} MiB are left for volumes", needed_bytes >> 20, left_bytes >> 20)]
     NoRoom {
-        /// For this.
         needed_bytes: u64,
-        /// On the disk that has most.
+        /// Available space on the disk that has the most.
         left_bytes: u64,
     },
-    /// The disk that is asked for, or all that volumes may lie on, are not mounted or not given to volumes.
+    /// The requested disk, or every candidate disk, is not mounted or not configured for volumes.
     #[error("this machine has no such disk for volumes (machine.disks)")]
     NoDisk,
-    /// It is a device where a file system is asked for, or the like.
-    #[error("{0} is not of the volume mode that is asked for")]
+    /// The volume has another mode, such as Block instead of Filesystem.
+    #[error("{0} does not have the requested volume mode")]
     Mode(String),
-    /// It will be possible later.
+    /// The volume is busy; the operation can be retried.
     #[error("{0} is in use")]
     InUse(String),
-    /// A mirrored volume that is not open on this machine, or one of its legs.
+    /// A replicated volume, or one of its RAID members, is not open on this machine.
     #[error("{0} is not open on this machine")]
     Closed(String),
-    /// Its NFS server.
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To what.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// For `map_err`.
+/// Builds a `map_err` closure that adds the action and the path.
 pub(crate) fn failed<E: Into<io::Error>>(
     action: &'static str,
     path: &Path,
@@ -56,7 +50,7 @@ pub(crate) fn failed<E: Into<io::Error>>(
     move |source| DiskError::Io { action, path: path.to_owned(), source: source.into() }
 }
 
-/// Names are parts of paths, and come from objects that people write.
+/// Validates a name that comes from an API object and becomes part of a path.
 pub(crate) fn check_name(name: &str) -> Result<(), DiskError> {
     let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     match plain && (1..=128).contains(&name.len()) {
@@ -65,7 +59,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), DiskError> {
     }
 }
 
-/// What is gone already need not be removed.
+/// Ignores `NotFound` from a removal.
 pub(crate) fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,4 +1,4 @@
-//! The files of volumes and snapshots: made, grown and erased.
+//! Creation, expansion and deletion of volume and snapshot files.
 
 mod transfer;
 
@@ -17,40 +17,40 @@ use crate::loop_device::LoopDevice;
 use crate::sparse_copy::{self, Buffer, Extent};
 
 const MIB: u64 = 1 << 20;
-/// On a disk that is not STATE.
+/// The volume directory on disks other than STATE.
 const FOLDER: &str = "podium-volumes";
 
-/// Where things are on this machine.
+/// The directories that volume storage uses.
 #[derive(Debug, Clone)]
 pub struct Layout {
-    /// For the files on STATE, and the mounts of all. The folder above it exists.
+    /// Holds the volume files on STATE and the mount points of all volumes. Its parent must exist.
     pub state: PathBuf,
-    /// Has the other disks mounted by their names. Files are found on all of them.
+    /// The parent of the other disks' mount points. All of them are searched for existing files.
     pub others: PathBuf,
-    /// Those on which new files are made; if there are none, STATE.
+    /// The disks for new files. If empty, STATE is used.
     pub given: Vec<String>,
-    /// Has the templates of [`VOLUMES`].
+    /// The directory with the templates of [`VOLUMES`].
     pub templates: PathBuf,
-    /// A folder that is in memory, and so empty at each boot.
+    /// A directory on tmpfs, which is empty at each boot.
     pub run: PathBuf,
 }
 
-/// A file that is to be there.
+/// The desired state of a volume file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FileSpec<'a> {
     /// Letters, digits and hyphens.
     pub name: &'a str,
-    /// At least; it is made of whole MiB, and no smaller than its source or the smallest file system.
+    /// The minimum size. It is rounded up to whole MiB, and to the size of the source or of the smallest file system.
     pub bytes: u64,
-    /// A device, and no file system.
+    /// Whether this is a raw block volume.
     pub block: bool,
-    /// A copy that is only read.
+    /// Whether this is a read-only snapshot.
     pub snapshot: bool,
-    /// One of the copies of a [mirrored](crate::replicated) volume. Empty ones of one size are equal.
+    /// Whether this is a replica of a [replicated](crate::replicated) volume. Empty replicas of the same size are identical.
     pub copy: bool,
-    /// Empty: the disk with most room.
+    /// The target disk. If empty, the disk with the most free space.
     pub disk: &'a str,
-    /// What it is a copy of; empty for none.
+    /// The volume or snapshot to copy, or empty.
     pub source: &'a str,
 }
 
@@ -65,41 +65,36 @@ impl FileSpec<'_> {
     }
 }
 
-/// The disks of a machine, with the volumes on them. There is one of these on it.
+/// A machine's disks and their volumes. There must be only one instance per machine.
 #[derive(Debug)]
 pub struct Disks {
     pub(crate) layout: Layout,
     pub(crate) turns: VolumeLocks,
-    /// Held from looking what is left until it is taken.
+    /// Held from checking free space until the space is allocated.
     taking: Mutex<()>,
 }
 
 impl Disks {
-    /// Touches nothing.
+    /// Performs no I/O.
     #[must_use]
     pub fn new(layout: Layout) -> Self {
         Self { layout, turns: VolumeLocks::default(), taking: Mutex::default() }
     }
 
-    /// What new volumes can have of each disk that is given to them, by its name. One that cannot be measured is left out.
+    /// The space available to new volumes on each configured disk, by name. Disks that cannot be measured are omitted.
     #[must_use]
     pub fn room(&self) -> Vec<(String, u64)> {
         self.given().filter_map(|disk| Some((disk.name.clone(), disk.room_bytes().ok()?))).collect()
     }
 
-    /// How large a file is; `None` if no disk has it.
-    ///
-    /// # Errors
-    /// A disk cannot be read.
+    /// The size of a volume file, or `None` if no disk has it. Fails if a disk cannot be read.
     pub fn size(&self, name: &str) -> Result<Option<u64>, DiskError> {
         Ok(self.find(name)?.map(|found| found.bytes))
     }
 
-    /// Makes a file unless it is there, and gives its size. A source that is mounted is frozen while it is read.
+    /// Creates a file unless it exists, and returns its size. A mounted source is frozen while it is read.
     ///
-    /// # Errors
-    /// [`DiskError`]; nothing is left of the file then. [`DiskError::InUse`] for a source that is an open device: nothing would
-    /// hold its writers.
+    /// On error no partial file remains. An open block volume cannot be frozen, so as a source it gives [`DiskError::InUse`].
     pub fn make(&self, order: &FileSpec<'_>) -> Result<u64, DiskError> {
         let _turn = self.turns.take(order.name)?;
         if let Some(found) = self.find(order.name)? {
@@ -114,10 +109,7 @@ impl Disks {
         named.inspect_err(|_| drop(self.sweep(order.name)))
     }
 
-    /// Makes a volume at least so large, also while it is open, and gives its size.
-    ///
-    /// # Errors
-    /// [`DiskError`]; it is as usable as before then.
+    /// Expands a volume to at least `bytes`, even while it is open, and returns its size. On error the volume stays usable.
     pub fn grow(&self, name: &str, bytes: u64) -> Result<u64, DiskError> {
         let _turn = self.turns.take(name)?;
         let found = self.get(name)?;
@@ -125,7 +117,7 @@ impl Disks {
         let file = File::options().write(true).open(path).map_err(failed("open", path))?;
         if bytes > found.bytes {
             let head = found.form.head_bytes();
-            // What an attempt that was cut short has reserved behind the end would count twice.
+            // Space that an interrupted attempt allocated past the end of the file would be counted twice.
             let shorten =
                 || file.set_len(head.saturating_add(found.bytes)).map_err(failed("shorten", path));
             shorten()?;
@@ -136,16 +128,13 @@ impl Disks {
             self.reserve(&found.disk, (&file, path), &[more]).inspect_err(|_| drop(shorten()))?;
             file.set_len(head.saturating_add(bytes)).map_err(failed("lengthen", path))?;
         }
-        // Before a file system relies on it.
+        // The new size must be durable before a file system relies on it.
         file.sync_all().map_err(failed("sync", path))?;
         self.grow_open(name, &found, bytes)?;
         Ok(bytes)
     }
 
-    /// Erases a file, and what there is of one that was never finished.
-    ///
-    /// # Errors
-    /// [`DiskError::InUse`] while it is open, and the disk's.
+    /// Deletes a volume file and any partial file of that name. Returns [`DiskError::InUse`] while the volume is open.
     pub fn erase(&self, name: &str) -> Result<(), DiskError> {
         let _turn = self.turns.take(name)?;
         self.sweep(name)?;
@@ -157,10 +146,7 @@ impl Disks {
         disk.sync()
     }
 
-    /// Reserves again what volumes have given back by writing zeroes. To be called now and then.
-    ///
-    /// # Errors
-    /// The first; all are tried.
+    /// Reallocates the holes that write-zeroes requests have punched. Call it periodically. Tries all volumes and returns the first error.
     pub fn mend(&self) -> Result<(), DiskError> {
         let mended = self.all().flat_map(|disk| disk.owed()).map(|(path, _)| fill_holes(&path));
         mended.collect::<Vec<_>>().into_iter().collect()
@@ -170,12 +156,12 @@ impl Disks {
         self.find(name)?.ok_or_else(|| DiskError::Missing(name.to_owned()))
     }
 
-    /// Whether somebody may write to the file, here or from another machine.
+    /// Whether the file is attached locally or exported to another machine.
     pub(crate) fn is_in_use(&self, name: &str, file: &Path) -> Result<bool, DiskError> {
         Ok(LoopDevice::of(file)?.is_some() || self.mirror(name)?.is_offered(file))
     }
 
-    /// A disk that cannot be read hides no file of another.
+    /// Searches all disks. An unreadable disk does not hide a file on another disk.
     fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
         check_name(name)?;
         let mut otherwise = Ok(None);
@@ -189,7 +175,7 @@ impl Disks {
         otherwise
     }
 
-    /// STATE, and the others that are mounted now.
+    /// STATE and the other mounted disks.
     fn all(&self) -> impl Iterator<Item = Disk> + use<> {
         let state = Disk { name: String::new(), folder: self.layout.state.clone() };
         let entries = fs::read_dir(&self.layout.others).into_iter().flatten().flatten();
@@ -223,7 +209,7 @@ impl Disks {
                 ext4::make_in_zeroes(&self.layout.templates.join(template.name), &file, head);
             written
                 .map_err(std::io::Error::other)
-                .map_err(failed("make a file system in", &path))?;
+                .map_err(failed("create a file system in", &path))?;
         }
         Ok((disk, file))
     }
@@ -238,7 +224,7 @@ impl Disks {
         let (skipped, head) = (source.form.head_bytes(), order.form().head_bytes());
         let written = || sparse_copy::written(&from, skipped).map_err(failed("read", &source.path));
         let bytes = head.saturating_add(whole_mib(order.bytes).max(source.bytes));
-        // No writer is held for a copy that has no room.
+        // Check for space first, so that the source is not frozen for a copy that cannot fit.
         let needed = if order.snapshot { sparse_copy::sum(&written()?) } else { bytes };
         let (disk, file) = match self.begin(order, bytes, needed) {
             // Much of what was written may be zeroes, which a snapshot does not store.
@@ -268,7 +254,7 @@ impl Disks {
         Ok((disk, file))
     }
 
-    /// An unfinished file of this size that is all hole, on the disk with most room.
+    /// Creates a sparse temporary file on the disk with the most free space.
     fn begin(
         &self,
         order: &FileSpec<'_>,
@@ -297,11 +283,11 @@ impl Disks {
         let _alone = self.taking.lock().unwrap_or_else(PoisonError::into_inner);
         fits(sparse_copy::sum(pieces), disk.room_bytes()?)?;
         let take = |it: &Extent| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
-        pieces.iter().try_for_each(take).map_err(failed("reserve room for", path))
+        pieces.iter().try_for_each(take).map_err(failed("allocate space for", path))
     }
 
     fn sweep(&self, name: &str) -> Result<(), DiskError> {
-        // Looked for first: a disk that has become read-only refuses to remove even what it has not.
+        // Check existence first: on a read-only file system, removing even a missing file fails.
         let mut left = self.all().map(|disk| disk.unfinished(name)).filter(|path| path.exists());
         left.try_for_each(|path| {
             unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
@@ -309,7 +295,7 @@ impl Disks {
     }
 }
 
-/// Gives the unfinished file its name.
+/// Syncs the temporary file and renames it to its final name.
 fn finish(disk: &Disk, file: &File, order: &FileSpec<'_>) -> Result<u64, DiskError> {
     let path = disk.path(order.name, order.form());
     file.sync_all().map_err(failed("sync", &path))?;
@@ -318,15 +304,15 @@ fn finish(disk: &Disk, file: &File, order: &FileSpec<'_>) -> Result<u64, DiskErr
     disk.sync()?;
     Ok(file
         .metadata()
-        .map_err(failed("look at", &path))?
+        .map_err(failed("stat", &path))?
         .len()
         .saturating_sub(order.form().head_bytes()))
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {
     let file = File::options().write(true).open(path).map_err(failed("open", path))?;
-    let bytes = file.metadata().map_err(failed("look at", path))?.len();
-    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(failed("reserve room for", path))
+    let bytes = file.metadata().map_err(failed("stat", path))?.len();
+    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(failed("allocate space for", path))
 }
 
 fn fits(needed_bytes: u64, left_bytes: u64) -> Result<(), DiskError> {

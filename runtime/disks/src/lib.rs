@@ -1,25 +1,21 @@
-//! The bytes of volumes, as far as a machine has to do with them: files on its disks, and folders of NFS servers.
+//! Node-side volume storage: files on local disks, and directories on NFS servers.
 //!
 //! ```text
-//!   a disk's ext4 ── a file, all of it reserved ── a loop device, direct I/O ──┬── an ext4 of its own
-//!                                                                              └── nothing: a block volume
+//! disk (ext4) ── preallocated file ── loop device (direct I/O) ── ext4 or raw block volume
 //! ```
 //!
-//! | module | job |
-//! |---|---|
-//! | [`Disks`] | makes, grows, copies and erases the files; opens and closes them |
-//! | [`replicated`] | joins such files on several machines into one volume |
-//! | [`nfs`] | mounts exports, and never waits long for their servers |
+//! - [`Disks`] creates, expands, copies, deletes, opens and closes volume files.
+//! - [`replicated`] combines files on several machines into one volume.
+//! - [`nfs`] mounts exports, with a timeout.
 //!
-//! Everything here blocks, and knows nothing of the cluster: what is to be made or erased, and why, is decided elsewhere.
+//! All calls block. This crate has no cluster state; callers decide what to create and delete.
 //!
 //! # Invariants
 //!
-//! - Every call may be repeated, also after the process was killed or the power cut in the middle of it, and then completes it.
-//!   There is no record beside the files and what the kernel has.
-//! - A file has its name only when it is whole and on the disk.
-//! - A file has at most one loop device, so a file system is never mounted twice over.
-//! - What a volume was promised is reserved, and all volumes together leave a part of each disk alone.
+//! - Every call is idempotent, and repeating it after a crash or power loss completes it. The only state is in the files and the kernel.
+//! - A file gets its final name only when it is complete and synced.
+//! - A file has at most one loop device, so a file system is never mounted twice.
+//! - A volume's capacity is preallocated, and each disk has a reserve that volumes cannot use.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,4 +1,4 @@
-//! One thing at a time is done to a volume; different volumes do not wait for each other.
+//! Per-volume locks, which serialize the operations on one volume.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use crate::error::{DiskError, check_name};
 
-/// Opening and closing are over by then. A copy may take an hour, and who meets one is told to come again.
+/// Long enough for an open or close. A copy can take an hour, so callers that wait for one get an error and retry.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The names that somebody works on.
+/// The set of locked volume names.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeLocks {
     taken: Mutex<BTreeSet<String>>,
     freed: Condvar,
 }
 
-/// Ends when it is dropped.
+/// Releases the lock on drop.
 pub(crate) struct VolumeGuard<'a> {
     turns: &'a VolumeLocks,
     name: &'a str,

@@ -1,12 +1,12 @@
-//! A file as a block device: loop(4).
+//! Loop devices (loop(4)) for volume files.
 //!
-//! It reads and writes the file directly, so nothing is cached twice, and a flush of the device is an fsync of the file.
+//! They use direct I/O, so nothing is cached twice, and a device flush is an fsync of the file.
 //!
-//! Whoever may open a device may also part it from its file, and give it one of their own, without any capability. A pod is given
-//! its device by the number. So the number of a block volume is no other volume's until that volume is closed, and a device is known by
-//! the inode of its file: a path can be had a second time in a container.
+//! Any process that can open a loop device can detach it and attach another file, without a capability, and a pod is granted its device by
+//! number. So a block volume's number is not reused until the volume is closed. Devices are identified by the inode of the backing file,
+//! because a container can reproduce a path.
 //!
-//! Why unsafe: the kernel reads memory that we point to, with a layout that only linux/loop.h knows.
+//! Why unsafe: the ioctls take pointers to structures of linux/loop.h.
 #![allow(unsafe_code)]
 
 use std::fs::{self, File};
@@ -24,9 +24,9 @@ const CONTROL: &str = "/dev/loop-control";
 const DEVICES: &str = "/sys/block";
 const AUTOCLEAR: u32 = 4;
 const DIRECT_IO: u32 = 16;
-/// Another may take the free device first; so many others do not try at once.
+/// Another caller may claim a free device first. The limit exceeds the number of concurrent callers.
 const ATTEMPTS: usize = 256;
-/// The numbers of devices that pods are given, up to the last that the kernel has. No machine mounts as many volumes as there are below.
+/// Device numbers for block volumes, up to the kernel's maximum. The lower numbers suffice for all mounted volumes.
 const LENT: std::ops::Range<i32> = 4096..1 << 20;
 
 mod raw {
@@ -54,33 +54,33 @@ mod raw {
     nix::ioctl_none_bad!(get_free, 0x4c82);
 }
 
-/// One that is open, and so stays its file's.
+/// An open loop device. It stays attached to its file while it is open.
 #[derive(Debug)]
 pub(crate) struct LoopDevice {
     name: String,
     device: File,
 }
 
-/// For how long a device is its file's.
+/// The time for which a loop device stays attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceLifetime {
-    /// While it is mounted or open. Whoever is killed before it is mounted leaves nothing behind.
+    /// While the device is mounted or open (autoclear), so a crash before the mount leaks nothing.
     WhileUsed,
     /// Until [`LoopDevice::detach`].
     UntilDetached,
 }
 
 impl LoopDevice {
-    /// The one that a file has. Only the kernel knows: it may be mounted in a namespace that nobody here sees.
+    /// Finds a file's loop device. It asks the kernel, because the device may be mounted in another mount namespace.
     pub(crate) fn of(file: &Path) -> Result<Option<Self>, DiskError> {
         let real = fs::canonicalize(file).map_err(failed("find", file))?;
-        let own = fs::metadata(&real).map_err(failed("look at", file))?;
+        let own = fs::metadata(&real).map_err(failed("stat", file))?;
         let serves = |name: &str| Path::new(&attribute(name, "backing_file")) == real;
         for entry in fs::read_dir(DEVICES).map_err(failed("read", Path::new(DEVICES)))?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with("loop") && serves(&name) {
                 let opened = Self::open(name.clone());
-                // It may have been let go, and given to another file, before it was open.
+                // The device may have been attached to another file before it was opened.
                 if serves(&name) {
                     let opened = opened?;
                     if opened.file()? == Some((own.dev(), own.ino())) {
@@ -92,7 +92,7 @@ impl LoopDevice {
         Ok(None)
     }
 
-    /// Gives one to a file that has none.
+    /// Attaches a file that has no loop device.
     pub(crate) fn attach(
         path: &Path,
         block_bytes: u32,
@@ -124,9 +124,9 @@ impl LoopDevice {
         Path::new("/dev").join(&self.name)
     }
 
-    /// Its major and minor.
+    /// The device number.
     pub(crate) fn number(&self) -> Result<u64, DiskError> {
-        Ok(self.device.metadata().map_err(failed("look at", &self.path()))?.rdev())
+        Ok(self.device.metadata().map_err(failed("stat", &self.path()))?.rdev())
     }
 
     pub(crate) fn life(&self) -> DeviceLifetime {
@@ -137,7 +137,7 @@ impl LoopDevice {
         }
     }
 
-    /// A discard would give the file's reserved blocks away.
+    /// Disables discards, which would deallocate the file's reserved blocks.
     pub(crate) fn refuse_discards(&self) -> Result<(), DiskError> {
         if is_native() {
             // The limit would stay on the host's device after the volume is closed.
@@ -147,17 +147,17 @@ impl LoopDevice {
         fs::write(&limit, "0").map_err(failed("write", &limit))
     }
 
-    /// Makes it as large as its file is now.
+    /// Resizes the device to the current size of its file.
     pub(crate) fn follow_size(&self) -> Result<(), DiskError> {
         // SAFETY: the request takes no argument; the descriptor is open for the call.
         let followed = unsafe { raw::set_capacity(self.device.as_raw_fd()) };
         followed.map(drop).map_err(failed("grow", &self.path()))
     }
 
-    /// Writes what it holds, and lets the file go as soon as nobody else has the device open. No pod may have its number
-    /// any more: that is free again, unless the device is still open.
+    /// Flushes the device, which detaches at its last close. No pod may still have access: the number becomes reusable unless the device is
+    /// still open.
     pub(crate) fn detach(self) -> Result<(), DiskError> {
-        // A disk that fails must not keep the device for ever; who has written has heard of it by their own fsync.
+        // A failing disk must not block the detach. Writers have seen the error from their own fsync.
         let _ = self.device.sync_all();
         // SAFETY: the request takes no argument; the descriptor is open for the call.
         let cleared = unsafe { raw::clear(self.device.as_raw_fd()) };
@@ -172,18 +172,18 @@ impl LoopDevice {
         Ok(())
     }
 
-    /// The device and the inode of its file, if it has one.
+    /// The device and inode numbers of the backing file, if any.
     fn file(&self) -> Result<Option<(u64, u64)>, DiskError> {
         let mut info = [0_u64; 29];
         // SAFETY: the kernel writes one `struct loop_info64`, which is as large as `info`; the descriptor is open for the call.
         match unsafe { raw::status(self.device.as_raw_fd(), &raw mut info) } {
             Ok(_) => Ok(Some((info[0], info[1]))),
             Err(Errno::ENXIO) => Ok(None),
-            Err(error) => Err(failed("look at", &self.path())(error)),
+            Err(error) => Err(failed("stat", &self.path())(error)),
         }
     }
 
-    /// For writing: one that is configured through a descriptor for reading is read-only.
+    /// Opens the device for writing. Configuring it through a read-only descriptor would make it read-only.
     fn open(name: String) -> Result<Self, DiskError> {
         let path = Path::new("/dev").join(&name);
         if !path.exists() {
@@ -194,7 +194,7 @@ impl LoopDevice {
     }
 }
 
-/// The number of a device without a file that no pod may open. One of [`LENT`] that is there already may have been left by a pod.
+/// The number of an unattached device that no pod can open. Existing devices in [`LENT`] are skipped, because a pod may have detached them.
 fn unused(control: &File, life: DeviceLifetime) -> nix::Result<i32> {
     if life == DeviceLifetime::WhileUsed {
         // SAFETY: the request takes no argument; the descriptor is open for the call.
@@ -214,7 +214,7 @@ fn unused(control: &File, life: DeviceLifetime) -> nix::Result<i32> {
     Err(Errno::ENOSPC)
 }
 
-/// For a `/dev` that is not a devtmpfs.
+/// Creates the device node, for a `/dev` that is not a devtmpfs.
 fn create_node(name: &str, path: &Path) -> std::io::Result<()> {
     let numbers = fs::read_to_string(Path::new(DEVICES).join(name).join("dev"))?;
     let parse =
@@ -226,7 +226,7 @@ fn create_node(name: &str, path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Empty for a device without a file.
+/// Reads a sysfs attribute, which is empty for an unattached device.
 fn attribute(device: &str, name: &str) -> String {
     let text = fs::read_to_string(Path::new(DEVICES).join(device).join("loop").join(name));
     text.unwrap_or_default().trim_end().to_owned()

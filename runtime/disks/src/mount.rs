@@ -1,4 +1,4 @@
-//! Mounts that are made first and put in their place afterwards (fsopen(2)): one that nobody waits for any more is in nobody's way.
+//! Detached mounts (fsopen(2)). A mount is attached in a second step, so one that has timed out never occupies the mount point.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,11 +13,11 @@ use rustix::mount::{
 
 use crate::error::{DiskError, failed};
 
-/// What mount(8) understands by itself, and means nothing here.
+/// Options that mount(8) handles itself and that are ignored here.
 const IGNORED: [&str; 8] =
     ["", "defaults", "_netdev", "nofail", "relatime", "norelatime", "dev", "nodev"];
 
-/// Options that are the mount's, and not the file system's; each with the one that takes it back.
+/// Per-mount options, each with its negation.
 const ATTRIBUTES: [(&str, &str, MountAttrFlags); 6] = [
     ("ro", "rw", MountAttrFlags::MOUNT_ATTR_RDONLY),
     ("noexec", "exec", MountAttrFlags::MOUNT_ATTR_NOEXEC),
@@ -27,7 +27,7 @@ const ATTRIBUTES: [(&str, &str, MountAttrFlags); 6] = [
     ("strictatime", "nostrictatime", MountAttrFlags::MOUNT_ATTR_STRICTATIME),
 ];
 
-/// Mounts a file system nowhere. `options` are those of mount(8); each may be a list with commas. No volume has devices.
+/// Creates a detached mount, always with `nodev`. `options` are mount(8) options; each may be a comma-separated list.
 pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", source)?;
@@ -50,7 +50,7 @@ pub(crate) fn set_flag(folder: &Path, flag: &str) -> io::Result<()> {
     Ok(fsconfig_reconfigure(&context)?)
 }
 
-/// Makes the folder if need be.
+/// Attaches a detached mount, and creates the mount point if needed.
 pub(crate) fn put(mount: &OwnedFd, folder: &Path) -> Result<(), DiskError> {
     std::fs::create_dir_all(folder).map_err(failed("make", folder))?;
     move_mount(mount, "", CWD, folder, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
@@ -61,7 +61,7 @@ pub(crate) fn each(options: &[String]) -> impl Iterator<Item = &str> {
     options.iter().flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// What is the mount's, where the later of two wins, and what is the file system's.
+/// Splits options into mount attributes, where the last one wins, and file system options.
 fn sorted(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
     let (mut attributes, mut own) = (MountAttrFlags::MOUNT_ATTR_NODEV, Vec::new());
     for option in each(options).filter(|option| !IGNORED.contains(option)) {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_later_option_wins_and_none_brings_devices() {
+    fn last_option_wins_and_nodev_is_forced() {
         let options = ["ro, noexec,dev,_netdev".to_owned(), "rw,vers=4.2".to_owned()];
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
         assert_eq!(sorted(&options), (attributes, vec!["vers=4.2"]));

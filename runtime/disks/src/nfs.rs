@@ -1,12 +1,12 @@
-//! Exports of NFS servers, mounted by the kernel's client.
+//! NFS mounts through the kernel's client.
 //!
-//! Mounts are hard: while a server is away, programs wait and lose nothing. Nothing here waits like that.
+//! Mounts are `hard`: during a server outage, applications block and lose no data. The functions here never block indefinitely.
 //!
-//! - A server is greeted before the kernel is sent to it, and a mount that takes too long is left to its thread. While one is, no
-//!   other is begun for that server.
-//! - Each mount is a file system of its own (`nosharecache`), so [`MountedExport::interrupt_if_silent`] fails the calls of one pod, and of no other.
+//! - A server is probed with an RPC NULL call before the mount. A mount that times out continues on its own thread, and until it ends no
+//!   other mount of that server starts.
+//! - Each mount has its own superblock (`nosharecache`), so [`MountedExport::interrupt_if_silent`] affects only one pod.
 //!
-//! Specifications: nfs(5); RFC 5531 for the greeting.
+//! Specifications: nfs(5), and RFC 5531 for the probe.
 
 mod directory;
 
@@ -26,60 +26,51 @@ use rustix::mount::{UnmountFlags, unmount};
 use crate::error::{DiskError, check_name, failed};
 use crate::mount;
 
-/// What the kernel needs for [`Client`].
+/// The kernel modules that [`Client`] needs.
 pub const MODULES: [&str; 2] = ["nfsv4", "nfsv3"];
 
 const PORT: u16 = 2049;
-/// Tried in this order, unless the options name one.
+/// NFS versions in the order tried, unless the options specify one.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
-/// Two lost packets of a handshake fit in.
+/// The probe timeout, which allows for two lost handshake packets.
 const GREETING: Duration = Duration::from_secs(4);
-/// A mount is some twenty calls. The removal of a pod waits for it, so it is not long.
+/// The mount timeout. A mount takes about twenty RPCs, and pod deletion waits for it.
 const MOUNTING: Duration = Duration::from_secs(15);
-/// For our own work on folders: it fails after about half a minute, and is tried again.
+/// Options for creating and deleting directories, which fails after about 30 s and is retried.
 const SOFT: &str = "soft,timeo=50,retrans=2";
-/// The procedure NULL of NFS 4 without credentials, as one record. A server of another version answers too.
+/// One RPC record with the NFSv4 NULL procedure and no credentials. Servers of other versions also reply.
 const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
 
-/// What is mounted.
+/// An NFS export and its mount options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
-    /// Of the server.
+    /// The server's address.
     pub address: IpAddr,
-    /// On the server, from `/`.
+    /// The absolute path on the server.
     pub path: String,
-    /// Those of nfs(5); each may be a list with commas.
+    /// nfs(5) options; each may be a comma-separated list.
     pub options: Vec<String>,
 }
 
 /// Mounts exports.
 #[derive(Debug, Default)]
 pub struct Client {
-    /// For each server the last mount that was not waited for, as long as its thread lives.
+    /// The last timed-out mount of each server, while its thread is alive.
     left_behind: Mutex<BTreeMap<SocketAddr, Weak<Export>>>,
 }
 
 impl Client {
-    /// Mounts an export on a folder that has no mount.
-    ///
-    /// # Errors
-    /// [`DiskError::Silent`], or what the kernel makes of the server's answer.
+    /// Mounts an export on an unused mount point. Returns [`DiskError::Silent`] if the server does not respond.
     pub fn mount(&self, export: &Export, folder: &Path) -> Result<(), DiskError> {
         mount::put(&self.detached(export.clone())?, folder)
     }
 
-    /// Makes a folder in an export, which everybody may write to.
-    ///
-    /// # Errors
-    /// As [`Client::mount`].
+    /// Creates a world-writable directory in an export. Fails like [`Client::mount`].
     pub fn make_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
         self.in_export(export, name, "make", directory::make)
     }
 
-    /// Removes a folder of an export with all that is in it. No link is followed.
-    ///
-    /// # Errors
-    /// As [`Client::mount`].
+    /// Recursively removes a directory of an export, without following symlinks. Fails like [`Client::mount`].
     pub fn erase_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
         self.in_export(export, name, "remove", directory::erase)
     }
@@ -148,7 +139,7 @@ impl Export {
     fn options_for(&self, version: &str) -> Vec<String> {
         let mut options = vec![format!("vers={version},addr={}", self.address)];
         if version == "3" {
-            // Its locks need a program beside the kernel; without it they hold among the processes of one mount.
+            // NFSv3 locking needs a userspace daemon. Without it, locks are local to one mount.
             options.push("nolock".to_owned());
         }
         let names_version = |it: &&str| it.starts_with("vers=") || it.starts_with("nfsvers=");
@@ -157,7 +148,8 @@ impl Export {
         options
     }
 
-    /// Version 3 knows exports by other paths than version 4, so it is tried after any refusal. The first one is told.
+    /// Negotiates the version. NFSv3 has different export paths than NFSv4, so it is tried after any rejection. The first rejection is
+    /// reported.
     fn negotiate(&self) -> io::Result<OwnedFd> {
         let mut refusal = None;
         for version in self.versions() {
@@ -174,37 +166,37 @@ impl Export {
     }
 }
 
-/// An export that is mounted as a file system of its own.
+/// A mounted export with its own superblock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountedExport {
-    /// Where.
+    /// The mount point.
     pub folder: PathBuf,
     server: SocketAddr,
 }
 
 impl MountedExport {
-    /// All that this machine has. No server is asked.
+    /// Lists this machine's mounted exports without contacting a server.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
         table.lines().filter_map(Self::parse).collect()
     }
 
-    /// Fails the calls that wait now, if the server does not answer; what they have written without an fsync is lost. The mount stays.
+    /// Aborts pending calls if the server does not respond. Unsynced writes are lost, and the mount stays.
     ///
-    /// A process that is killed closes its files, and waits for that beyond all signals. This is the only way to let it end.
+    /// A killed process waits uninterruptibly to close its files, so this is the only way to let it exit.
     pub fn interrupt_if_silent(&self) {
         if greet(self.server).is_ok() {
             return;
         }
-        // Held, so that the kernel refuses the unmount itself. Neither call asks the server.
+        // The open descriptor makes the unmount itself fail. Neither call contacts the server.
         let held = rustix::fs::open(&self.folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         if held.is_ok() {
             let _ = unmount(&self.folder, UnmountFlags::FORCE);
         }
     }
 
-    /// A line of proc_pid_mountinfo(5).
+    /// Parses a line of proc_pid_mountinfo(5).
     fn parse(line: &str) -> Option<Self> {
         let (place, kind) = line.split_once(" - ").filter(|(_, kind)| kind.starts_with("nfs"))?;
         let options = vec![kind.rsplit(' ').next()?.to_owned()];
@@ -219,7 +211,7 @@ fn option<'a>(options: &'a [String], name: &str) -> Option<&'a str> {
     mount::each(options).filter_map(|it| it.strip_prefix(name)?.strip_prefix('=')).last()
 }
 
-/// Does work on a thread of its own, and leaves it to that if it is not done in time. `None` also if there is no thread.
+/// Runs `work` on a new thread, which is abandoned on timeout. Also returns `None` if the thread cannot start.
 pub fn within<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,
@@ -230,7 +222,7 @@ pub fn within<T: Send + 'static>(
     waiting.recv_timeout(limit).ok()
 }
 
-/// While the kernel introduces itself to one server it does so to no other, so it is not sent to one that would let it wait.
+/// Probes a server. The kernel sets up one NFS client at a time, so an unresponsive server would block mounts of all others.
 fn greet(server: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&server, GREETING)?;
     stream.set_read_timeout(Some(GREETING))?;
@@ -257,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_told_the_address_and_shares_nothing() {
+    fn options_include_the_address_and_nosharecache() {
         let export = export("fd00::1", &["nfsvers=3, port=20490", "sharecache"]);
         assert_eq!(export.source(), "[fd00::1]:/a");
         assert_eq!(export.server().port(), 20490);
@@ -266,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_mounts_that_share_nothing_can_be_interrupted() {
+    fn only_nosharecache_mounts_can_be_interrupted() {
         let line = "9 2 0:50 / /var/a rw shared:3 - nfs4 10.0.0.1:/x rw,nosharecache,port=7,clientaddr=10.0.0.2,addr=10.0.0.1";
         let server = "10.0.0.1:7".parse().expect("an address");
         assert_eq!(
@@ -277,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_hangs_up_is_not_given_to_the_kernel() {
+    fn server_that_fails_the_probe_is_not_mounted() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = format!("port={}", listener.local_addr().expect("its number").port());
         std::thread::spawn(move || drop(listener.accept()));

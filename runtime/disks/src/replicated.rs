@@ -1,25 +1,24 @@
-//! Volumes that are mirrored on several machines. The kernel mirrors every write; this module sets that up, and seeds new replicas.
+//! Data path of replicated volumes. The kernel mirrors every write; this module configures it and seeds new replicas.
 //!
 //! ```text
-//!                            the writer                                      a machine with a copy
-//!   ext4 ── md RAID1 ──┬── gate ── loop device ── its own copy
-//!                      ├── gate ── NVMe over TCP ─────────────────────────── offer ── its copy
-//!                      └── …
+//! ext4 ── md RAID 1 ── I/O hold ── loop device ── local replica
+//! (same array)      ── I/O hold ── NVMe/TCP ── export ── remote replica
 //! ```
 //!
-//! A copy is a file of [`Disks`], made with [`Order::copy`](crate::FileSpec::copy), and grown and erased as any other. The way from md to
-//! one copy is a leg. Its gate holds all that the leg fails, neither done nor failed, until the leg is healed or given up: so no write is
-//! acknowledged that a copy lacks, unless somebody has said that it may.
+//! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other. On the primary, each
+//! replica is a RAID member behind an I/O hold. The hold queues failed I/O until the member is reconnected or dropped, so a write that a
+//! replica lacks is acknowledged only after the caller has allowed it.
 //!
-//! Deliberately elsewhere: who may write, and when a leg may be given up (`podium_replicated_volumes`). Nothing is decided here.
+//! `podium_replicated_volumes` decides which machine is the primary and when a member may be dropped.
 //!
 //! # Invariants
 //!
-//! - What md has written of itself is never believed, but for its dirty bits: superblocks are written anew whenever it is given a copy.
-//! - Wherever two copies differ, one of them has a dirty bit. md clears none while the array has an empty slot, and a copy that
-//!   joins adds its own.
-//! - No connection is made twice: a write of an earlier one could land behind a later one's.
-//! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`] do not wait for a gate. All else may.
+//! - md's metadata is not trusted, except for the write-intent bitmap. Superblocks are rewritten whenever a replica is added.
+//! - Wherever two replicas differ, one has a dirty bit. md clears no bits while the array has an empty slot, and a joining replica
+//!   contributes its own.
+//! - A connection is never re-established, because a write from the old connection could land after a newer one.
+//! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`] never block on an
+//!   I/O hold. Other calls may.
 
 mod initial_sync;
 mod io_hold;
@@ -50,109 +49,102 @@ use raid::{MemberState, RaidArray};
 use runtime_state::RuntimeState;
 pub(crate) use superblock::HEAD_BYTES;
 
-/// What the kernel must have before anything here is called, in this order.
+/// The kernel modules to load, in this order, before using this module.
 pub const MODULES: [&str; 6] =
     ["loop", "raid1", "dm_multipath", "dm_round_robin", "nvme_tcp", "nvmet_tcp"];
-/// Of offers (IANA: NVM Express over Fabrics).
+/// The TCP port of replica exports (IANA: NVM Express over Fabrics).
 pub const PORT: u16 = 4420;
 
-/// One volume, as far as this machine has to do with it. Making one touches nothing.
+/// A handle to this machine's part of a replicated volume. Creating it performs no I/O.
 #[derive(Debug)]
 pub struct MirroredVolume<'a> {
     disks: &'a Disks,
     name: &'a str,
-    /// Stands for the name where the kernel takes only short ones.
+    /// A digest of the name, for kernel objects with short names.
     id: [u8; 16],
     notes: RuntimeState,
 }
 
-/// Where a copy is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaLocation {
     /// On this machine.
     Own,
-    /// Another offers it.
+    /// Exported by another machine.
     Offered {
-        /// That machine's.
+        /// The exporting machine's address.
         address: Ipv4Addr,
-        /// As it was given to [`MirroredVolume::offer`].
+        /// The export name that was passed to [`MirroredVolume::offer`].
         offer: String,
-        /// How long that machine may be silent; whole seconds, and at least one. The gate holds half as much later at the latest.
+        /// The keep-alive timeout, in whole seconds and at least one. I/O is held after at most 1.5 times this timeout.
         patience: Duration,
     },
 }
 
-/// How much of a copy that joins is written anew.
+/// The extent of the resync of a joining replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resync {
-    /// What is dirty here or there. Only for one that has been in sync, and has had a slot kept for it ever since.
+    /// Only chunks that are dirty on either side. The replica must have been in sync, with its slot kept empty ever since.
     Partial,
     /// All used blocks, by calls of [`MirroredVolume::seed`]. The rest of the replica is zeroed.
     Whole,
 }
 
-/// What the machine has of a volume.
+/// The local state of a replicated volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedVolume {
-    /// How large its copy is; `None` without one, or while its disk cannot be read.
+    /// The size of the local replica; `None` if there is none or its disk is unreadable.
     pub bytes: Option<u64>,
-    /// Under which name that is offered.
+    /// The name under which the local replica is exported.
     pub offer: Option<String>,
-    /// The volume, if it is open here. One that was not opened or closed to the end has no leg in sync, and is to be closed.
+    /// The volume, if it is open here. After an interrupted open or close it has no in-sync member and must be closed.
     pub open: Option<OpenVolume>,
 }
 
-/// A volume on its writer.
+/// The state of a volume on its primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenVolume {
-    /// For how many copies it has slots.
+    /// The number of RAID slots.
     pub width: u32,
-    /// How large it is.
     pub bytes: u64,
-    /// Whether its file system is mounted.
+    /// Whether the file system is mounted.
     pub mounted: bool,
-    /// Those that are not given up, by their numbers.
+    /// The members that have not been dropped, by number.
     pub legs: BTreeMap<u32, RaidMember>,
 }
 
-/// The way to one copy.
+/// The path from the array to one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
-    /// The offer that it was last connected to; `None` for the writer's own copy.
+    /// The export that the member last connected to; `None` for the local replica.
     pub offer: Option<String>,
-    /// Whether that connection lives. A leg that is held although it does has a failing disk, and must not be healed: what a failed
-    /// flush has lost is not written again.
+    /// Whether the connection is live. A member that is held while connected has a failing disk and must not be reconnected, because data
+    /// lost by a failed flush is not rewritten.
     pub connected: bool,
-    /// How it stands.
     pub state: RaidMemberState,
 }
 
-/// See [`RaidMember`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaidMemberState {
-    /// Its gate holds writes, or will hold the next.
+    /// The I/O hold is queueing writes, or will queue the next one.
     Held,
-    /// It needs more calls of [`MirroredVolume::seed`].
+    /// The member needs more calls of [`MirroredVolume::seed`].
     Seeding {
         /// The part of the volume that has not been scanned yet.
         left_bytes: u64,
     },
-    /// md copies the dirty chunks to it.
+    /// md is copying the dirty chunks to the member.
     Syncing {
-        /// Of the volume that are still to be looked at.
+        /// The part of the volume that md has not scanned yet.
         left_bytes: u64,
     },
-    /// It has all that was acknowledged.
+    /// The member has every acknowledged write.
     InSync,
-    /// md goes on without it: it was never joined to the end, or an error has passed the gate.
+    /// md runs without the member: its join was interrupted, or an error passed the I/O hold.
     Failed,
 }
 
 impl Disks {
-    /// The mirrored volume of this name.
-    ///
-    /// # Errors
-    /// [`DiskError::Name`].
+    /// Returns a handle to a replicated volume, or [`DiskError::Name`] for an invalid name.
     pub fn mirror<'a>(&'a self, name: &'a str) -> Result<MirroredVolume<'a>, DiskError> {
         check_name(name)?;
         let notes = RuntimeState(self.layout.run.join(name));
@@ -166,13 +158,12 @@ impl Disks {
     }
 }
 
-/// On a machine that has a copy.
+/// Operations on a machine with a replica.
 impl MirroredVolume<'_> {
-    /// Offers the copy at an address of this machine, to whoever knows the name: letters, digits and hyphens, 64 at most, never used
-    /// before. Any other offer of it is fenced first.
+    /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica are fenced first. The
+    /// name must be new and consist of at most 64 letters, digits and hyphens.
     ///
-    /// # Errors
-    /// [`DiskError::InUse`] while the copy is a leg of this machine's own, and the kernel's.
+    /// Returns [`DiskError::InUse`] while the replica is a member of a local array.
     pub fn offer(&self, address: Ipv4Addr, offer: &str) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let file = self.copy()?.path;
@@ -186,10 +177,7 @@ impl MirroredVolume<'_> {
         nvme_target::make(&nvme_initiator::Nqns::new(self.name, offer)?, &file, address)
     }
 
-    /// Takes the offer back. When this returns, no write of another machine is under way, and all that it was told are on the disk.
-    ///
-    /// # Errors
-    /// The kernel's, and the disk's.
+    /// Removes the export. On return, no remote write is in flight and all acknowledged writes are on disk.
     pub fn fence(&self) -> Result<(), DiskError> {
         let copy = self.copy();
         nvme_target::fence(self.name, copy.as_ref().ok().map(|it| it.path.as_path()))?;
@@ -199,10 +187,7 @@ impl MirroredVolume<'_> {
         }
     }
 
-    /// What there is of it.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Reads the volume's local state.
     pub fn observe(&self) -> Result<ObservedVolume, DiskError> {
         let copy = self.copy().ok();
         let offer = copy.as_ref().and_then(|it| nvme_target::standing(self.name, &it.path));
@@ -214,7 +199,7 @@ impl MirroredVolume<'_> {
         nvme_target::standing(self.name, file).is_some()
     }
 
-    /// Tells the writer that the file has grown.
+    /// Notifies the primary that the replica has grown.
     pub(crate) fn follow_file(&self, file: &Path) -> Result<(), DiskError> {
         nvme_target::follow_size(self.name, file)
     }
@@ -228,12 +213,11 @@ impl MirroredVolume<'_> {
     }
 }
 
-/// On the writer.
+/// Operations on the primary.
 impl MirroredVolume<'_> {
-    /// Fences the own copy, and opens the volume on it alone, as the leg `own`, with slots for `width` copies. One that is open stays as it is.
+    /// Fences the local replica and starts an array of `width` slots with that replica as member `own`. Does nothing if the volume is open.
     ///
-    /// # Errors
-    /// [`DiskError::Missing`] without a copy, and the kernel's.
+    /// Returns [`DiskError::Missing`] if there is no local replica.
     pub fn open(&self, own: u32, width: u32) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         if self.array().runs() {
@@ -250,10 +234,9 @@ impl MirroredVolume<'_> {
         opened.inspect_err(|_| drop(self.take_down()))
     }
 
-    /// Makes a copy a leg, which is in sync some time later. One that is a leg stays as it is.
+    /// Adds a replica as a member, which then resyncs. Does nothing for an existing member.
     ///
-    /// # Errors
-    /// The copy cannot be reached or is too small, and the kernel's. It is no leg then.
+    /// Fails if the replica is unreachable or too small. On error the replica is not a member.
     pub fn join(&self, leg: u32, place: &ReplicaLocation, resync: Resync) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
@@ -278,10 +261,9 @@ impl MirroredVolume<'_> {
         joined.inspect_err(|_| drop(self.give_up(leg)))
     }
 
-    /// Leads a leg whose connection was cut to a new offer of the same copy. What its gate holds is written there.
+    /// Reconnects a disconnected member to a new export of the same replica, and releases its queued writes.
     ///
-    /// # Errors
-    /// [`DiskError::Closed`] if the leg was given up, and as [`MirroredVolume::join`]; it is held as before then.
+    /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays held.
     pub fn heal(&self, leg: u32, place: &ReplicaLocation) -> Result<(), DiskError> {
         let (gate, closed) = (self.gate(leg), || DiskError::Closed(self.name.to_owned()));
         let before = self.notes.offer(leg).ok_or_else(closed)?;
@@ -304,11 +286,8 @@ impl MirroredVolume<'_> {
         Ok(())
     }
 
-    /// Fails what a leg's gate holds, and all that comes: the volume goes on without that copy. This waits for what the copy has been
-    /// sent, so for a silent machine as long as its patience.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Drops a member: its queued and future I/O fails, and the volume continues without it. Waits for in-flight I/O, up to the keep-alive
+    /// timeout.
     pub fn give_up(&self, leg: u32) -> Result<(), DiskError> {
         let gate = self.gate(leg);
         let _turn = self.disks.turns.take(gate.name())?;
@@ -317,34 +296,28 @@ impl MirroredVolume<'_> {
         Ok(())
     }
 
-    /// Gives up all legs. Whoever waits for a write may be told that it is done, so all who could have been must be dead or dying.
-    ///
-    /// # Errors
-    /// The first; all are tried.
+    /// Drops all members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must have
+    /// been killed.
     pub fn abandon(&self) -> Result<(), DiskError> {
         let each = self.notes.legs().into_iter().map(|leg| self.give_up(leg));
         each.collect::<Vec<_>>().into_iter().collect()
     }
 
-    /// Has slots for so many copies.
-    ///
-    /// # Errors
-    /// There are more legs, or one is being written anew; the kernel's.
+    /// Sets the number of RAID slots. Fails if there are more members than that, or during a resync.
     pub fn set_width(&self, width: u32) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
         self.tidy()?;
-        // md does not know that a leg which is being seeded needs its slot to stay empty.
+        // md does not know that a member which is being seeded needs its slot to stay empty.
         if self.notes.legs().len() > width as usize {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
         array.set_width(width)
     }
 
-    /// Makes the volume so large, in whole MiB, and its file system if that is mounted.
+    /// Expands the volume to `bytes`, rounded up to whole MiB, and its file system if mounted.
     ///
-    /// # Errors
-    /// A leg is held, being written anew, or not seen to be as large yet; the kernel's.
+    /// Fails if a member is held, is resyncing, or does not show the new size yet.
     pub fn grow(&self, bytes: u64) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let (array, bytes) = (self.running()?, crate::files::whole_mib(bytes));
@@ -367,54 +340,38 @@ impl MirroredVolume<'_> {
         self.disks.fit_mounted(self.name, &array.device(), array.bytes())
     }
 
-    /// Mounts its file system, and gives the folder. `options` are those of mount(8).
+    /// Mounts the file system with mount(8) `options`, and returns the mount point.
     ///
-    /// # Errors
-    /// [`DiskError::Closed`], [`DiskError::Mode`] for a block volume, and the kernel's.
+    /// Returns [`DiskError::Closed`] if the volume is not open, and [`DiskError::Mode`] for a block volume.
     pub fn mount(&self, options: &[String]) -> Result<PathBuf, DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running_as(false)?;
         self.disks.mount_device(self.name, (&array.device(), array.bytes()), options)
     }
 
-    /// The device of a block volume. Its sectors have 4096 bytes.
-    ///
-    /// # Errors
-    /// As [`MirroredVolume::mount`].
+    /// The device of a block volume, with 4096-byte sectors. Fails like [`MirroredVolume::mount`].
     pub fn device(&self) -> Result<PathBuf, DiskError> {
         Ok(self.running_as(true)?.device())
     }
 
-    /// Writes all of its file system to the copies, and holds its writers until [`MirroredVolume::thaw`] or [`thaw_all`](crate::thaw_all).
-    /// One that is not mounted is left as it is.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Flushes the file system to the replicas and blocks writes until [`MirroredVolume::thaw`] or [`thaw_all`](crate::thaw_all). Does
+    /// nothing if it is not mounted.
     pub fn freeze(&self) -> Result<(), DiskError> {
         self.disks.freeze(self.name)
     }
 
-    /// Lets its writers go on, if they are held.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Thaws the file system if it is frozen.
     pub fn thaw(&self) -> Result<(), DiskError> {
         self.disks.thaw(self.name)
     }
 
-    /// Unmounts its file system, if that is mounted.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Unmounts the file system if it is mounted.
     pub fn unmount(&self) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         self.disks.unmount(self.name)
     }
 
-    /// Unmounts and closes it, if it is open.
-    ///
-    /// # Errors
-    /// Somebody has it still open or mounted; the kernel's.
+    /// Unmounts and closes the volume if it is open. Fails while it is in use elsewhere.
     pub fn close(&self) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         self.disks.unmount(self.name)?;
@@ -461,7 +418,7 @@ impl MirroredVolume<'_> {
         Ok(Some(RaidMember { offer, connected, state }))
     }
 
-    /// A new gate in front of a copy of at least so many bytes.
+    /// Creates an I/O hold in front of a replica of at least `bytes`.
     fn lay(
         &self,
         leg: u32,
@@ -486,7 +443,7 @@ impl MirroredVolume<'_> {
         }
     }
 
-    /// Takes the legs that were given up out of md, which waits while another is held.
+    /// Removes dropped members from the array. Blocks while another member is held.
     fn tidy(&self) -> Result<(), DiskError> {
         for leg in self.notes.legs() {
             match self.gate(leg).look()? {

@@ -1,4 +1,4 @@
-//! Copies of files that are mostly holes, or reserved and never written: only what was written is read, and zeroes are not copied.
+//! Sparse file copies, which read only written extents and skip zeroes.
 
 use std::fs::File;
 use std::io;
@@ -15,14 +15,15 @@ static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 /// Enough for direct I/O on any disk.
 const ALIGNMENT: usize = 4096;
 
-/// A part of a file.
+/// A byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) at: u64,
     pub(crate) bytes: u64,
 }
 
-/// The parts behind its head that hold something, counted from there. All are found before any is read: zeroes that are read ahead count as written while they are cached.
+/// The written extents, relative to the end of the header. All are listed before any is read, because cached readahead zeroes count as
+/// data.
 pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Extent>> {
     forget(file);
     let (mut pieces, mut end) = (Vec::new(), head_bytes);
@@ -118,7 +119,7 @@ impl Data<'_> {
     }
 }
 
-/// Takes the file out of the kernel's cache, which its loop device goes around. It is advice, and nothing rests on it.
+/// Drops the file from the page cache, which its loop device bypasses. This is only an optimization.
 pub(crate) fn forget(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }

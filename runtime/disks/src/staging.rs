@@ -1,7 +1,7 @@
-//! Volumes that are in use: their devices and mounts, and holding their writers for a copy.
+//! Volume staging: attaching, mounting, and freezing for a copy.
 //!
-//! A file system is mounted once, in `open/<name>` of [`Layout::state`](crate::Layout::state); whoever needs it elsewhere binds it
-//! from there. While it is frozen, `open/<name>.frozen` exists, and existed before.
+//! A file system is mounted once, at `open/<name>` in [`Layout::state`](crate::Layout::state), and bind-mounted from there. The marker
+//! `open/<name>.frozen` is created before a freeze and exists throughout.
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -26,41 +26,34 @@ const FROZEN: &str = "frozen";
 /// - `errors=remount-ro`: as for STATE.
 /// - `noinit_itable`: the file was all zeroes, so no thread needs to write them.
 const OPTIONS: &str = "errors=remount-ro,noinit_itable";
-/// Of a block volume: what every program that uses a disk can work with.
+/// The sector size of block volumes, which all software supports.
 const SECTOR_BYTES: u32 = 512;
 
 impl Disks {
-    /// Opens a file system, as large as its file, and gives the folder on which it is mounted. `options` are those of mount(8).
+    /// Mounts a volume with mount(8) `options`, grows its file system to the file's size, and returns the mount point.
     ///
-    /// # Errors
-    /// [`DiskError::Missing`] if there is no such file: none is made here.
+    /// Returns [`DiskError::Missing`] if the file does not exist.
     pub fn mount(&self, name: &str, options: &[String]) -> Result<PathBuf, DiskError> {
         let _turn = self.turns.take(name)?;
         let (found, device) = self.attached(name, false)?;
         self.mount_device(name, (&device.path(), found.bytes), options)
     }
 
-    /// Opens a block volume, and gives its device.
-    ///
-    /// # Errors
-    /// As [`Disks::mount`].
+    /// Attaches a block volume and returns its device. Fails like [`Disks::mount`].
     pub fn attach(&self, name: &str) -> Result<PathBuf, DiskError> {
         let _turn = self.turns.take(name)?;
         let (_, device) = self.attached(name, true)?;
         match device.life() {
             DeviceLifetime::UntilDetached => Ok(device.path()),
-            // It was detached while somebody had it open. When they close it, its number may become another volume's.
+            // The device was detached while open. After the last close its number may be reused for another volume.
             DeviceLifetime::WhileUsed => Err(DiskError::InUse(name.to_owned())),
         }
     }
 
-    /// Closes a volume of either kind, if it is open.
-    ///
-    /// # Errors
-    /// The kernel's.
+    /// Unmounts or detaches a volume if it is open.
     pub fn close(&self, name: &str) -> Result<(), DiskError> {
         let _turn = match self.turns.take(name) {
-            // It was never opened then.
+            // A volume with an invalid name cannot have been opened.
             Err(DiskError::Name(_)) => return Ok(()),
             turn => turn?,
         };
@@ -74,7 +67,7 @@ impl Disks {
         }
     }
 
-    /// The file system of a device of so many bytes.
+    /// Mounts the file system on a device of the given size.
     pub(crate) fn mount_device(
         &self,
         name: &str,
@@ -111,12 +104,12 @@ impl Disks {
         if is_mounted(&folder) {
             unmount(&folder, UnmountFlags::empty()).map_err(failed("unmount", &folder))?;
         }
-        // That also takes it from the namespaces of pods that have a copy of the machine's mounts.
+        // Removing the mount point also unmounts it in pods that have a copy of the machine's mounts.
         unless_gone(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
     }
 
-    /// Lets what is open follow a file that has grown. A file system that is not mounted does so when it is, and a mirrored one when
-    /// all its copies have.
+    /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and a replicated one after
+    /// all replicas have grown.
     pub(crate) fn grow_open(
         &self,
         name: &str,
@@ -132,7 +125,7 @@ impl Disks {
         }
     }
 
-    /// Grows a file system that is mounted to so many bytes, if it has fewer.
+    /// Grows a mounted file system to `bytes` if it is smaller.
     pub(crate) fn fit_mounted(
         &self,
         name: &str,
@@ -153,7 +146,7 @@ impl Disks {
         resized.map_err(failed("grow", &folder))
     }
 
-    /// Does something while the file is whole and nobody writes to it. The caller has its turn.
+    /// Runs `work` while the file is consistent and has no writers. The caller must hold the volume's lock.
     pub(crate) fn while_still(
         &self,
         name: &str,
@@ -171,7 +164,7 @@ impl Disks {
         self.thaw(name).and(done)
     }
 
-    /// One that is not mounted is left as it is, and one that was frozen here.
+    /// Freezes the file system, unless it is unmounted or was already frozen by this function.
     pub(crate) fn freeze(&self, name: &str) -> Result<(), DiskError> {
         let folder = self.mount_point(name);
         if !is_mounted(&folder) {
@@ -183,7 +176,7 @@ impl Disks {
         match ext4::freeze(&root) {
             Err(error) if was_marked && error.kind() == ErrorKind::ResourceBusy => Ok(()),
             Err(error) => {
-                // If it is frozen, then by somebody else, who will thaw it.
+                // If the file system is frozen, another process froze it and will thaw it.
                 let _ = fs::remove_file(&mark);
                 Err(failed("freeze", &folder)(error))
             }
@@ -217,11 +210,8 @@ impl Disks {
     }
 }
 
-/// Lets the writers go on that a process which was killed has left waiting. To be called first of all by the next one, with its
-/// [`Layout::state`](crate::Layout::state).
-///
-/// # Errors
-/// The first; all are tried.
+/// Thaws the volumes that a crashed process left frozen. Call it first at startup, with [`Layout::state`](crate::Layout::state). Tries all
+/// volumes and returns the first error.
 pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
     let marks = entries.map(|it| it.path()).filter(|it| it.extension() == Some(FROZEN.as_ref()));
@@ -229,8 +219,8 @@ pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
         fs::metadata(mark.with_extension("")).is_ok_and(|it| rustix::fs::major(it.dev()) == MD)
     });
     for mark in mirrored {
-        // It waits while a gate holds, and the caller is the one to see to that.
-        std::thread::Builder::new().spawn(move || thaw(&mark)).map_err(failed("thaw in", state))?;
+        // A thaw blocks while I/O is held, and only the caller can release the hold.
+        std::thread::Builder::new().spawn(move || thaw(&mark)).map_err(failed("thaw volumes in", state))?;
     }
     plain.iter().map(|mark| thaw(mark)).collect::<Vec<_>>().into_iter().collect()
 }
@@ -243,15 +233,15 @@ fn thaw(mark: &Path) -> Result<(), DiskError> {
     fs::remove_file(mark).map_err(failed("remove", mark))
 }
 
-/// A file system that comes from a template or from another volume gets a UUID that follows from its own name.
+/// Gives a file system that was created from a template or another volume a UUID derived from its name.
 fn make_own(device: &File, folder: &Path, name: &str) -> std::io::Result<()> {
     let mut own = [0; 16];
     own.copy_from_slice(&Sha256::digest(name)[..16]);
     let present = Superblock::read(device)?.uuid;
     if present == VOLUME_UUID {
-        // Databases refuse a folder that is not empty, and no fsck will need it.
+        // Databases reject a non-empty directory, and fsck never runs.
         unless_gone(fs::remove_dir(folder.join("lost+found")))?;
-        // As an emptyDir: whoever the pod's user is, the volume is theirs.
+        // World-writable like an emptyDir, so that any pod user can write.
         fs::set_permissions(folder, Permissions::from_mode(0o777))?;
     }
     if present == own { Ok(()) } else { ext4::set_uuid(&File::open(folder)?, own) }

@@ -1,6 +1,6 @@
-//! Mirrored volumes on a real kernel. They need the modules and templates of the image, so `vm::kernel` runs them there.
+//! Kernel tests of replicated volumes. They need the image's modules and templates, so `vm::kernel` runs them in a VM.
 //!
-//! All machines of a test are in that one kernel: each has a disk of its own, and an address of loopback.
+//! The simulated machines share one kernel. Each has its own disk and loopback address.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -25,14 +25,14 @@ const BYTES: u64 = 48 * MIB;
 const CHUNKS: [u64; 3] = [0, 16 * MIB, 32 * MIB];
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Nothing is called twice the same.
+/// A unique number for names.
 fn fresh() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 struct Machine {
-    /// That of its leg, too.
+    /// Also the machine's RAID member number.
     number: u32,
     volume: String,
     disks: Disks,
@@ -40,7 +40,7 @@ struct Machine {
     folder: tempfile::TempDir,
 }
 
-/// Machines with equal, empty copies of a new volume.
+/// Machines with identical, empty replicas of a new volume.
 fn machines<const COUNT: usize>(block: bool) -> [Machine; COUNT] {
     run("ip", &["link", "set", "lo", "up"]);
     let volume = format!("volume-{}", fresh());
@@ -91,7 +91,7 @@ impl Machine {
         ReplicaLocation::Offered { address, offer, patience: Duration::from_secs(10) }
     }
 
-    /// As its writer, with all the others in sync.
+    /// Opens the volume as primary, with all `others` in sync.
     fn open(&self, others: &[&Machine]) {
         self.mirror()
             .open(self.number, u32::try_from(others.len() + 1).expect("few"))
@@ -122,7 +122,7 @@ impl Machine {
         self.mirror().observe().expect("seen").open.expect("open").legs[&other.number].connected
     }
 
-    /// A block of this byte, and a flush, by a thread of its own.
+    /// Writes and flushes one block of `byte` on a new thread.
     fn begin_to_write(&self, at: u64, byte: u8) -> JoinHandle<std::io::Result<()>> {
         let device = File::options().write(true).open(self.mirror().device().expect("open"));
         let device = device.expect("the device");
@@ -146,18 +146,18 @@ impl Machine {
         path(forms.find(|form| path(form).exists()).expect("a copy"))
     }
 
-    /// What its copy has at the beginning of each chunk.
+    /// The first byte of each chunk of the replica.
     fn has(&self) -> [u8; 3] {
         CHUNKS.map(|at| first_byte(&self.file(), MIB + at))
     }
 
-    /// Past md, which so knows nothing of it.
+    /// Writes to the replica directly, bypassing md.
     fn spoil(&self, at: u64, byte: u8) {
         let file = File::options().write(true).open(self.file()).expect("the copy");
         file.write_all_at(&[byte; 4096], MIB + at).and_then(|()| file.sync_all()).expect("written");
     }
 
-    /// Until md has cleared the bits of all that was written.
+    /// Waits until md has cleared all dirty bits.
     fn rest(&self) {
         let end = Instant::now() + LIMIT;
         while first_byte(&self.file(), 8192 + 256) != 0 {
@@ -201,7 +201,7 @@ fn run(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// From the disk, not from a cache.
+/// Reads a byte, bypassing the page cache.
 fn first_byte(path: &Path, at: u64) -> u8 {
     let (file, mut byte) = (File::open(path).expect("opened"), [0]);
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advised");
@@ -210,7 +210,7 @@ fn first_byte(path: &Path, at: u64) -> u8 {
 }
 
 #[test]
-fn a_write_waits_for_a_copy_that_is_cut_off_until_it_is_healed_or_given_up() {
+fn write_blocks_until_lost_replica_is_reconnected_or_dropped() {
     let [a, b, c] = machines(true);
     a.open(&[&b, &c]);
     a.write(CHUNKS[0], 1);
@@ -239,7 +239,7 @@ fn a_write_waits_for_a_copy_that_is_cut_off_until_it_is_healed_or_given_up() {
 }
 
 #[test]
-fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more() {
+fn fenced_primary_resyncs_only_chunks_dirty_on_either_side() {
     let [a, b] = machines(true);
     a.open(&[&b]);
     a.write(CHUNKS[0], 1);
@@ -248,7 +248,7 @@ fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more
     let held = a.begin_to_write(CHUNKS[1], 9);
     a.sees(&b, RaidMemberState::Held);
     assert!(!held.is_finished());
-    // The worst order: it goes on alone for a moment.
+    // Worst case: the old primary briefly continues alone.
     a.mirror().give_up(b.number).expect("given up");
     held.join().expect("no panic").expect("written");
     a.mirror().abandon().expect("abandoned");
@@ -259,7 +259,7 @@ fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more
     b.mirror().open(b.number, 2).expect("open");
     assert_eq!(CHUNKS.map(|at| b.read(at)), [1, 0, 0]);
     b.write(CHUNKS[2], 3);
-    // Dirty bits outlive a volume that is closed.
+    // Dirty bits survive closing the volume.
     b.mirror().close().expect("closed");
     b.open(&[&a]);
     assert_eq!([a.has(), b.has()], [[7, 0, 3], [1, 0, 3]]);
@@ -270,7 +270,7 @@ fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more
 }
 
 #[test]
-fn a_copy_that_was_away_while_the_volume_grew_gets_what_was_written_behind_its_old_end() {
+fn replica_absent_during_expansion_gets_writes_to_new_range() {
     let [a, b] = machines(true);
     a.mirror().open(a.number, 2).expect("open");
     let larger = BYTES + 16 * MIB;
@@ -285,7 +285,7 @@ fn a_copy_that_was_away_while_the_volume_grew_gets_what_was_written_behind_its_o
 }
 
 #[test]
-fn a_disk_that_fails_holds_writes_on_either_side_and_the_other_goes_on() {
+fn disk_failure_holds_writes_until_the_replica_is_dropped() {
     for failing in [0, 1] {
         let both: [Machine; 2] = machines(true);
         let (writer, broken, sound) = (&both[0], &both[failing], &both[1 - failing]);
@@ -304,7 +304,7 @@ fn a_disk_that_fails_holds_writes_on_either_side_and_the_other_goes_on() {
 }
 
 #[test]
-fn silence_is_noticed_without_a_write_and_an_abandoned_volume_can_be_closed() {
+fn idle_timeout_is_detected_and_abandoned_volume_closes() {
     let [a, b] = machines(false);
     a.open(&[&b]);
     let folder = a.mirror().mount(&[]).expect("mounted");
@@ -320,7 +320,7 @@ fn silence_is_noticed_without_a_write_and_an_abandoned_volume_can_be_closed() {
 }
 
 #[test]
-fn a_file_system_grows_is_copied_and_moves_while_it_is_mounted() {
+fn mounted_volume_can_be_expanded_copied_and_moved() {
     let [a, b, c] = machines(false);
     a.open(&[&b]);
     let folder = a.mirror().mount(&[]).expect("mounted");

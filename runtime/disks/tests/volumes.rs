@@ -1,6 +1,6 @@
-//! Volumes on real loop devices, on a small disk of their own, in a mount namespace of their own. They need root.
+//! Volume tests on real loop devices, with a small private disk and mount namespace. They need root.
 //!
-//! Growing a mounted ext4 needs CAP_SYS_RESOURCE, which machines that run tests often lack: `vm::disks` shows that.
+//! Online ext4 resize needs CAP_SYS_RESOURCE, which test hosts often lack, so the VM tests cover it.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
@@ -20,13 +20,13 @@ const MIB: u64 = 1 << 20;
 struct Machine {
     layout: Layout,
     disks: Disks,
-    /// The file of that disk.
+    /// The disk's backing file.
     disk: PathBuf,
     _folder: tempfile::TempDir,
 }
 
 impl Machine {
-    /// On a thread that has mounts of its own from now on.
+    /// Moves the calling thread into a new mount namespace.
     fn new() -> Self {
         unshare(CloneFlags::CLONE_NEWNS).expect("root");
         mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
@@ -37,7 +37,7 @@ impl Machine {
             let bytes = podium_image::ext4_template::make_volume(folder.path(), *template);
             fs::write(at(template.name), bytes.expect("mke2fs")).expect("a template");
         }
-        // By other means than volumes are made: how full the host's disk is must not matter.
+        // Not created as a volume, so that the host's free space does not matter.
         let disk = at("data.ext4");
         File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a file");
         ext4::make(&at(VOLUMES[1].name), &disk).expect("a file system");
@@ -93,13 +93,13 @@ fn write_synced(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 fn assert_sound(file: &Path) {
     let checked = Command::new("/usr/sbin/e2fsck").arg("-fn").arg(file).output().expect("e2fsck");
     let said = String::from_utf8_lossy(&checked.stdout);
-    // That folder is left out on purpose, and is the only question that it may have.
+    // `lost+found` is removed on purpose, and is the only finding allowed.
     let questions = said.matches("? no").count() - said.matches("not found.  Create? no").count();
     assert!(questions == 0 && said.contains("Pass 5"), "{said}");
 }
 
 #[test]
-fn a_full_volume_harms_no_other_and_a_full_disk_no_volume() {
+fn full_volume_or_disk_does_not_affect_other_volumes() {
     let machine = Machine::new();
     let (a, b) = (machine.mounted(&order("a", 16)), machine.mounted(&order("b", 1)));
     assert_eq!(fs::read_dir(&a).expect("its root").count(), 0);
@@ -110,7 +110,7 @@ fn a_full_volume_harms_no_other_and_a_full_disk_no_volume() {
 }
 
 #[test]
-fn room_is_taken_refused_and_given_back() {
+fn space_is_reserved_limited_and_released() {
     let machine = Machine::new();
     let before = machine.room_mib();
     machine.mounted(&order("a", 16));
@@ -127,10 +127,10 @@ fn room_is_taken_refused_and_given_back() {
 }
 
 #[test]
-fn what_was_synced_is_on_the_disk_below() {
+fn synced_data_reaches_the_backing_disk() {
     let machine = Machine::new();
     write_synced(&machine.mounted(&order("a", 16)).join("file"), b"kept").expect("written");
-    // The disk as a power cut would leave it: what its file has now, and nothing of any cache above.
+    // Simulate a power loss: copy the backing file without the caches above it.
     let after = machine.disk.with_file_name("after.ext4");
     fs::copy(&machine.disk, &after).expect("a copy");
     plug(&after, &machine.layout.others.join("after"));
@@ -141,7 +141,7 @@ fn what_was_synced_is_on_the_disk_below() {
 }
 
 #[test]
-fn the_next_process_completes_what_one_has_left() {
+fn interrupted_operations_complete_after_restart() {
     let machine = Machine::new();
     let a = machine.mounted(&order("a", 16));
     fs::write(machine.file("b.new"), "half").expect("cut short");
@@ -159,7 +159,7 @@ fn the_next_process_completes_what_one_has_left() {
 }
 
 #[test]
-fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
+fn snapshot_under_load_is_consistent_and_sparse() {
     let machine = Machine::new();
     let a = machine.mounted(&order("a", 16));
     let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -196,7 +196,7 @@ fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
 }
 
 #[test]
-fn a_file_comes_from_its_parts_whole_or_not_at_all_and_only_they_are_read_again() {
+fn import_is_atomic_and_export_reads_only_written_chunks() {
     let machine = Machine::new();
     let parts = || [(MIB, vec![1; 8]), (40 * MIB, vec![2; 8])].map(Ok).into_iter();
     let (snapshot, room) = (FileSpec { snapshot: true, ..order("a", 64) }, machine.room_mib());
@@ -227,7 +227,7 @@ fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
 
     let (room, reserved) = (machine.room_mib(), || fs::metadata(machine.file("a.block")).unwrap());
     let punch = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
-    // What a loop device may make of an order to write zeroes.
+    // A loop device may turn a write-zeroes request into a hole.
     let file = File::options().write(true).open(machine.file("a.block")).expect("its file");
     rustix::fs::fallocate(&file, punch, MIB, 7 * MIB).expect("a hole");
     assert!(reserved().blocks() * 512 < 2 * MIB && machine.room_mib() <= room + 1);
@@ -244,7 +244,7 @@ fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
 }
 
 #[test]
-fn a_device_that_its_pod_parts_from_its_file_is_given_to_no_other_volume() {
+fn device_detached_by_a_pod_is_not_reused() {
     let machine = Machine::new();
     let attached = |name| {
         machine.disks.make(&FileSpec { block: true, ..order(name, 4) }).expect("made");
@@ -260,7 +260,7 @@ fn a_device_that_its_pod_parts_from_its_file_is_given_to_no_other_volume() {
 }
 
 #[test]
-fn a_file_system_is_not_cached_twice_and_discards_nothing() {
+fn loop_device_uses_direct_io_and_disables_discard() {
     let machine = Machine::new();
     let device = fs::metadata(machine.mounted(&order("a", 16))).expect("mounted").dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -271,7 +271,7 @@ fn a_file_system_is_not_cached_twice_and_discards_nothing() {
 }
 
 #[test]
-fn snapshot_needs_no_room_for_written_zeroes() {
+fn snapshot_needs_no_space_for_written_zeroes() {
     let machine = Machine::new();
     let block = |name, mib| FileSpec { block: true, ..order(name, mib) };
     let mut contents = vec![0; 32 << 20];

@@ -1,4 +1,4 @@
-//! One file from elsewhere that is no container's image: from a web server, or out of a registry's repository.
+//! Resumable download of a single file from a web server or an OCI registry.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,21 +11,19 @@ use crate::pull::PullError;
 use crate::reference::{Digest, Reference};
 use crate::registry::{self, BlobResponse, Endpoint, RegistryError};
 
-/// Where a file is to be had.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArtifactSource {
     /// `https://…`
     Url(String),
-    /// The blob of this digest, mostly the only layer of an artifact. Of the reference only host and repository count, and so its
-    /// registry's mirrors are asked too.
+    /// A blob, usually an artifact's only layer. Only the reference's host and repository are used, and registry mirrors apply.
     Blob(Reference, Digest),
 }
 
-/// A file on its way.
+/// A download in progress.
 pub struct RemoteFile {
-    /// How long it is, if the place says so.
+    /// The length, if the server reports it.
     pub bytes: Option<u64>,
-    /// Where a download breaks, it is taken up again.
+    /// The contents. An interrupted download is resumed.
     pub body: BoxStream<'static, Result<Bytes, PullError>>,
 }
 
@@ -46,7 +44,7 @@ impl ArtifactSource {
     }
 }
 
-/// Asks one place after the other for the file.
+/// Opens the file at the first endpoint that serves it.
 pub(crate) async fn open(config: &Config, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
     let endpoints = match place {
         ArtifactSource::Url(url) => registry::file(config, url).map(|endpoint| vec![endpoint]),
@@ -79,14 +77,14 @@ async fn fetch(
     }
 }
 
-/// A download that goes on where it broke off.
+/// A resumable download.
 struct Download {
     place: ArtifactSource,
     endpoint: Arc<Endpoint>,
     body: BoxStream<'static, Result<Bytes, RegistryError>>,
-    /// Up to where the body has come…
+    /// The file offset that the current response has reached.
     arrived: u64,
-    /// …and up to where the file was handed on. They differ where a place does not do parts and begins anew.
+    /// The bytes delivered to the caller. More than `arrived` if the server ignores ranges and restarts.
     given: u64,
     retries: Retries,
 }
@@ -102,7 +100,7 @@ impl Download {
         stream::try_unfold(self, next).boxed()
     }
 
-    /// The next piece; none at the end.
+    /// The next chunk, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, RegistryError> {
         loop {
             match self.body.next().await {
@@ -124,7 +122,7 @@ impl Download {
 
     async fn go_on_after(&mut self, mut error: RegistryError) -> Result<(), RegistryError> {
         while let Some(delay) = error.retry_after().and_then(|it| self.retries.next_delay(it)) {
-            tracing::debug!(place = %self.place, %error, "will go on with the download");
+            tracing::debug!(place = %self.place, %error, "resuming the download");
             tokio::time::sleep(delay).await;
             match fetch(&self.endpoint, &self.place, self.given).await {
                 Ok(BlobResponse { offset, body, .. }) => {

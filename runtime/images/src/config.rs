@@ -1,4 +1,4 @@
-//! Where images may come from, and how large they may be.
+//! Image pull configuration: registries, mirrors, retries and size limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::reference::Reference;
 use crate::signature::SignatureRule;
 
-/// How images are got.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Registries with settings of their own, by host as in references (`k8s.gcr.io`, `docker.io`, `10.0.2.2:5000`).
@@ -19,25 +18,22 @@ pub struct Config {
     pub certificates: String,
     /// The HTTP proxy; by default, the one in the environment.
     pub proxy: Proxy,
-    /// Who has to have signed which images.
+    /// The image signature policy.
     pub signatures: Vec<SignatureRule>,
-    /// What an image may at most be.
     pub limits: Limits,
-    /// Images that are never deleted, whoever uses them.
+    /// Images that are never garbage-collected.
     pub pinned: BTreeSet<Reference>,
-    /// Layers of one image that are downloaded and unpacked at a time. Three keep a disk and a processor busy; more only take
-    /// memory.
+    /// The layers of one image to download and unpack concurrently. Three saturate a disk and a CPU; more only use memory.
     pub parallel_layers: usize,
-    /// How often a broken download is taken up again, and how long to wait before the first time; doubled each time.
     pub retries: Retries,
 }
 
-/// How often a broken download is taken up again.
+/// The retry policy for downloads, with exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retries {
     /// Attempts after the first.
     pub count: u32,
-    /// Wait before the first of them.
+    /// The delay before the first retry. It doubles each time.
     pub wait: Duration,
 }
 
@@ -56,7 +52,7 @@ impl Retries {
 /// Settings of one registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
-    /// Asked in this order, before the registry itself.
+    /// Tried in order, before the registry itself.
     pub mirrors: Vec<Mirror>,
     /// Use only the mirrors, never the registry itself.
     pub skip_fallback: bool,
@@ -68,12 +64,12 @@ pub struct Registry {
     pub plain_http: bool,
 }
 
-/// Another place that has a registry's images, under the same repository names.
+/// A registry mirror, which serves images under the same repository names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
     /// `http[s]://host[:port][/path]`. `/v2` is appended unless the path starts or ends with it.
     pub url: String,
-    /// PEM certificates of the only authorities that this mirror is trusted by.
+    /// PEM certificates of the only CAs to trust for this mirror.
     pub ca: Option<String>,
     /// For basic authentication, together with `password`.
     pub username: Option<String>,
@@ -85,10 +81,9 @@ pub struct Mirror {
     pub override_path: bool,
 }
 
-/// Name and password for a registry.
+/// Registry credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// The name.
     pub username: String,
     /// The password or token.
     pub password: String,
@@ -103,8 +98,7 @@ impl std::fmt::Debug for Credential {
     }
 }
 
-/// What an image may at most be. The defaults let every image pass that people run, and keep a hostile one from filling a disk
-/// out of a small download.
+/// Image size limits. The defaults admit real images and stop decompression bombs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Compressed bytes of one layer.
@@ -118,7 +112,8 @@ pub struct Limits {
     pub ratio_from_bytes: u64,
     /// Entries of one layer.
     pub layer_entries: u64,
-    /// Of the disk, what an archive must leave free: its images are never collected, and below a tenth pods are evicted.
+    /// The share of the disk that loading an archive must leave free. Loaded images are never garbage-collected, and pods are evicted below
+    /// 10 %.
     pub free_percent: u64,
 }
 
@@ -150,19 +145,19 @@ impl Default for Config {
     }
 }
 
-/// Which variant of an image to take.
+/// The platform to select from a multi-platform image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Platform {
     /// `linux`.
     pub os: String,
-    /// As Go names it: `amd64`, `arm64`.
+    /// A `GOARCH` value, such as `amd64` or `arm64`.
     pub architecture: String,
     /// `v8` and the like. Compared only if an image names one and this is set.
     pub variant: Option<String>,
 }
 
 impl Platform {
-    /// The machine that this program was built for.
+    /// The platform that this binary was built for.
     #[must_use]
     pub fn host() -> Self {
         let architecture = match std::env::consts::ARCH {

@@ -1,4 +1,4 @@
-//! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of registries. None may panic, or reach out of its folder.
+//! Fuzzing entry points (`qemu-tests/fuzz`) for the parsers of registry data. None may panic or write outside its directory.
 
 use std::path::Path;
 
@@ -7,14 +7,14 @@ use crate::manifest::{Configuration, Document};
 use crate::reference::Reference;
 use crate::unpack::unpack;
 
-/// A manifest, an index, a configuration, or the name of an image.
+/// Parses the input as a manifest, index, image configuration and reference.
 pub fn manifest(bytes: &[u8]) {
     let _ = Configuration::read(bytes);
     let _ = Document::read(bytes);
     let _ = std::str::from_utf8(bytes).map(str::parse::<Reference>);
 }
 
-/// A layer, into an empty folder.
+/// Unpacks the input as a layer into an empty directory.
 pub fn layer(bytes: &[u8], folder: &Path) {
     let limits = Limits { layer_bytes: 1 << 20, layer_entries: 100, ..Limits::default() };
     let _ = unpack(bytes, bytes.len() as u64, folder, &[], &limits);

@@ -1,4 +1,4 @@
-//! Keeps room on the disk of images: looks how full it is, asks [`usage`](crate::gc_policy) what may go, and deletes that.
+//! Image garbage collector, the counterpart of the kubelet's image GC manager. It applies [`crate::gc_policy`] to the image store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,16 +9,15 @@ use crate::reference::{Digest, Reference};
 use crate::store::{StoreError, StoredImage};
 use crate::{GcResult, Images};
 
-/// There was not enough to delete.
+/// The result of a collection that could not free enough space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// How it was before.
+    /// The disk space before the collection.
     pub disk: DiskSpace,
-    /// What deleting images has freed.
     pub freed_bytes: u64,
 }
 
-/// Deletes images that nobody uses when their disk fills.
+/// Deletes unused images when the disk fills.
 pub struct Collector {
     images: Images,
     /// References of everything that is in use or about to be.
@@ -30,7 +29,7 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// A collector that asks `in_use` each time. While that answers, no image is given out; it must not ask for one itself.
+    /// Creates a collector. Image lookups block while `in_use` runs, so it must not look up an image itself.
     #[must_use]
     pub fn new(
         images: Images,
@@ -41,12 +40,7 @@ impl Collector {
         Self { images, in_use: Box::new(in_use), thresholds, usage, layer_bytes }
     }
 
-    /// Looks once, and frees what has to be freed. `now` is of a clock that never goes back. To be called often also while there is
-    /// room: what is seen now decides later which image was used last.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk cannot be read or refuses to delete.
+    /// Runs one pass. `now` is monotonic. Call it regularly even when there is free space, because it records when images were last used.
     pub async fn look(
         &mut self,
         space: impl Fn() -> Result<DiskSpace, StoreError>,
@@ -57,7 +51,7 @@ impl Collector {
         if self.thresholds.excess_bytes(space()?) == 0 {
             return Ok(None);
         }
-        // What broken pulls have left, and what is kept for other machines, belongs to no image, and may be enough.
+        // Deleting partial downloads and the layers cached for peers may be enough.
         self.images.collect(|all| all.iter().map(|image| image.digest.clone()).collect()).await?;
         let disk = space()?;
         let wanted = self.thresholds.excess_bytes(disk);
@@ -67,7 +61,7 @@ impl Collector {
         self.measure(&images, now).await;
         let (collected, freed_bytes) = self.free(wanted, now).await?;
         let (images, layers) = (collected.images, collected.layers);
-        tracing::info!(wanted, freed_bytes, images, layers, "unused images are deleted");
+        tracing::info!(wanted, freed_bytes, images, layers, "deleted unused images");
         Ok((freed_bytes < wanted).then_some(Shortage { disk, freed_bytes }))
     }
 
@@ -79,7 +73,7 @@ impl Collector {
         let images = self.images.clone();
         let mut freed = 0;
         let collected = images.collect(|all| {
-            // Asked again now that nobody can take an image: one may have been taken since.
+            // Check again under the lock: an image may have come into use since.
             self.note(all, now);
             let unused = self.usage.unused(all, self.thresholds.age_min, now);
             let (chosen, freed_bytes) = choose(all, &unused, &self.layer_bytes, wanted_bytes);
@@ -96,7 +90,7 @@ impl Collector {
         self.usage.note(images, &in_use, now);
     }
 
-    /// Finds out how large the layers are that may go.
+    /// Measures the layers of unused images.
     async fn measure(&mut self, images: &[StoredImage], now: Duration) {
         let unused = self.usage.unused(images, self.thresholds.age_min, now);
         let layers = unused.into_iter().flat_map(|image| &image.layers);

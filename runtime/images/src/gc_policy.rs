@@ -1,7 +1,7 @@
-//! Which images go when the disk fills: a function of what there is, who uses it, how full the disk is, and the time.
+//! Image garbage collection policy, as pure functions.
 //!
-//! Rules and figures are kubelet's: above the high mark, images that nobody uses are deleted down to the low one, those first
-//! whose last use is longest ago.
+//! The rules and defaults are the kubelet's: above the high threshold, unused images are deleted down to the low threshold, least recently
+//! used first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,14 +9,13 @@ use std::time::Duration;
 use crate::reference::{Digest, Reference};
 use crate::store::StoredImage;
 
-/// When images are deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// Of the disk's room, in use: from here on.
+    /// The disk usage at which collection starts.
     pub high_percent: u64,
-    /// Down to here.
+    /// The disk usage at which collection stops.
     pub low_percent: u64,
-    /// An image that is younger was probably pulled for somebody who is about to use it.
+    /// Younger images are kept, because they were probably pulled for a pod that is starting.
     pub age_min: Duration,
 }
 
@@ -26,17 +25,14 @@ impl Default for Thresholds {
     }
 }
 
-/// The file system that images are on.
+/// The size and free space of the image file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// All there is.
     pub total_bytes: u64,
-    /// What can still be written.
     pub free_bytes: u64,
 }
 
 impl DiskSpace {
-    /// How full it is.
     #[must_use]
     pub fn used_percent(&self) -> u64 {
         let free = self.free_bytes.saturating_mul(100).checked_div(self.total_bytes);
@@ -45,7 +41,7 @@ impl DiskSpace {
 }
 
 impl Thresholds {
-    /// What is to be freed; nothing below the high mark.
+    /// The bytes to free; zero below the high threshold.
     #[must_use]
     pub fn excess_bytes(&self, disk: DiskSpace) -> u64 {
         if disk.used_percent() < self.high_percent {
@@ -57,7 +53,7 @@ impl Thresholds {
     }
 }
 
-/// When images were used, as far as this program has seen.
+/// The times at which this process saw images in use.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     seen: BTreeMap<Digest, UsageTimes>,
@@ -70,7 +66,7 @@ struct UsageTimes {
 }
 
 impl Usage {
-    /// Notes what there is now, and who is in use.
+    /// Records the stored images and which of them are in use.
     pub fn note(&mut self, images: &[StoredImage], in_use: &BTreeSet<Reference>, now: Duration) {
         let before = std::mem::take(&mut self.seen);
         let digests: BTreeSet<&Digest> = in_use.iter().filter_map(Reference::digest).collect();
@@ -85,7 +81,7 @@ impl Usage {
         }
     }
 
-    /// The images that may go, in the order in which they do. What there is has been noted at the same `now`.
+    /// The deletable images, in deletion order. Usage must have been recorded at the same `now`.
     #[must_use]
     pub fn unused<'a>(
         &self,
@@ -102,8 +98,8 @@ impl Usage {
     }
 }
 
-/// As many of the `unused` images, in their order, as it takes to free `wanted_bytes`, and what that frees: a layer only goes with
-/// the last image that has it.
+/// Selects `unused` images in order until `wanted_bytes` are freed, and returns them with the freed size. A shared layer is freed only with
+/// its last image.
 #[must_use]
 pub(crate) fn choose(
     images: &[StoredImage],

@@ -1,4 +1,4 @@
-//! Content that running pulls rely on. A collection takes none of it, and neither waits for the other.
+//! Content leases, as in containerd. They protect the content of running pulls from garbage collection, without making either wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,18 +11,18 @@ pub(crate) struct Leases {
     counts: Mutex<BTreeMap<Digest, usize>>,
 }
 
-/// Keeps content until it is dropped.
+/// Protects content until dropped.
 #[derive(Debug)]
 pub(crate) struct Lease<'a> {
     leases: &'a Leases,
     digests: BTreeSet<Digest>,
 }
 
-/// While it exists, no lease is taken and no image is given out.
+/// Blocks new leases and image lookups while held.
 pub(crate) struct LeaseLock<'a>(MutexGuard<'a, BTreeMap<Digest, usize>>);
 
 impl Leases {
-    /// Keeps what has these digests, there or not. To be taken before it is looked at.
+    /// Leases content, whether or not it exists. Take the lease before checking for the content.
     pub(crate) fn take<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) -> Lease<'_> {
         let digests: BTreeSet<Digest> = digests.into_iter().cloned().collect();
         let mut counts = self.counts();
@@ -32,13 +32,13 @@ impl Leases {
         Lease { leases: self, digests }
     }
 
-    /// What is leased, for as long as the answer is held.
+    /// Locks the set of leased digests.
     pub(crate) fn hold(&self) -> LeaseLock<'_> {
         LeaseLock(self.counts())
     }
 
     fn counts(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
-        // No holder of the lock can leave it half changed.
+        // A panic cannot leave the map inconsistent.
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     use crate::reference::Digest;
 
     #[test]
-    fn content_is_leased_until_the_last_who_took_it_is_done() {
+    fn content_is_leased_until_the_last_lease_is_dropped() {
         let leases = Leases::default();
         let (a, b) = (Digest::of(b"a"), Digest::of(b"b"));
         let first = leases.take([&a, &b, &a]);

@@ -1,20 +1,19 @@
-//! Container images: gets them from registries or out of archives, keeps them by content, and unpacks their layers for overlayfs.
+//! Container image service, the counterpart of containerd's: pulls and loads images into a content-addressed store, and unpacks their
+//! layers for overlayfs.
 //!
-//! When their disk fills, those go that nobody uses ([`Collector`]).
-//!
-//! Elsewhere: when to pull (the agent, by pull policy and back-off), and mounting (the shim).
+//! [`Collector`] deletes unused images when the disk fills. The agent applies pull policy and backoff, and the shim mounts layers.
 //!
 //! # Invariants
 //!
-//! - Nothing is unpacked or believed before it matches the digest that led to it; a layer's unpacked content matches its diff id.
-//!   Docker's older archives have no digests of layers: there the diff id alone counts.
-//! - A file or folder under its final name is whole, whatever happened to the machine; see [`Images::open`].
-//! - Layers are shared between images and never change once they have their name.
-//! - What [`Images::usable`] and a pull give out has the signature that its name asks for, is for the login that asks, and its layers were
-//!   seen whole by this process: however it came here.
-//! - Nothing in an image reaches outside its layer's folder, is a device, or takes more than [`Limits`] allow.
+//! - Content is verified against its digest before it is used, and an unpacked layer against its diff ID. Legacy Docker archives have no
+//!   layer digests, so only the diff ID is checked.
+//! - A file or directory with its final name is complete, even after a crash; see [`Images::open`].
+//! - Layers are shared between images and immutable.
+//! - An image returned by [`Images::usable`] or a pull satisfies the signature policy, is accessible with the caller's credentials, and has
+//!   layers that this process has verified.
+//! - No entry of an image escapes its layer's directory, creates a device, or exceeds [`Limits`].
 //!
-//! Specifications: OCI image and distribution; Docker's schema 2, which says the same in other words.
+//! Specifications: OCI image and distribution, and the equivalent Docker schema 2.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -60,20 +59,19 @@ use locks::Locks;
 use pull::Pull;
 use store::{ImageRecord, NameRecord, Store};
 
-/// An image that is on this machine.
+/// A locally stored image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerImage {
-    /// How it was asked for, in full.
+    /// The normalized reference that was requested.
     pub reference: Reference,
-    /// What the reference led to: the digest of a manifest, or of an index of several. `<repository>@<digest>` is a pod's `imageID`.
+    /// The digest of the manifest or index. `<repository>@<digest>` is a pod's `imageID`.
     pub digest: Digest,
-    /// The digest of its configuration, which other runtimes call the image's id.
+    /// The digest of the image configuration, which other runtimes call the image ID.
     pub config_digest: Digest,
-    /// What it wants for its containers.
     pub defaults: ImageDefaults,
-    /// Its unpacked layers, top first, ready for overlayfs.
+    /// The unpacked layers, top first, as overlayfs expects them.
     pub layers: Vec<PathBuf>,
-    /// What was downloaded for it, in bytes, as registries count.
+    /// The compressed size, as registries report it.
     pub size_bytes: u64,
 }
 
@@ -86,20 +84,16 @@ pub struct Images {
 struct Inner {
     store: Store,
     config: Config,
-    /// A pull's layers belong to no image until it is done.
+    /// Protects the layers of running pulls, which belong to no image yet.
     leases: Leases,
-    /// Who gets a layer at the moment, by its digest: pulls wait for each other's layers instead of getting them twice.
+    /// Per-layer locks, so that concurrent pulls do not download a layer twice.
     getting: Locks,
-    /// Archives come one after the other, so that each finds the room that it has counted on.
+    /// Serializes archive loads, so that each one's free space check stays valid.
     loading: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Images {
-    /// Opens the images in `dir`, made if missing, and clears what an earlier process left half done. One process at a time.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the folder cannot be used.
+    /// Opens or creates the image store in `dir`, and removes incomplete content. Only one process may use it at a time.
     pub fn open(dir: impl Into<PathBuf>, config: Config) -> Result<Self, StoreError> {
         let inner = Inner {
             store: Store::open(dir.into())?,
@@ -111,13 +105,11 @@ impl Images {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Gets an image from its registry, or the registry's mirrors, and remembers it under `reference`. The registry is asked what a
-    /// tag means now even if the image is here; content that is here is not fetched again. `credential` is for the registry itself;
-    /// mirrors have their own. Runs to the end of a layer's unpacking even if dropped.
+    /// Pulls an image from its registry or a mirror, and records it under `reference`. A tag is always resolved again, but stored content
+    /// is not downloaded. `credential` is for the registry; mirrors have their own. If the future is dropped, the layer being unpacked is
+    /// finished.
     ///
-    /// # Errors
-    ///
-    /// [`PullError`], whose text is what a pod's events show.
+    /// The text of a [`PullError`] appears in the pod's Events.
     pub async fn pull(
         &self,
         reference: &Reference,
@@ -128,11 +120,8 @@ impl Images {
         Ok(self.image(reference.clone(), record))
     }
 
-    /// The same of an image that every machine may have: neighbours are asked for its layers first, and can borrow them from now on.
-    ///
-    /// # Errors
-    ///
-    /// As [`Images::pull`].
+    /// Like [`Images::pull`], for an image that every machine may access. Layers are requested from peers first, and are then served to
+    /// peers.
     pub async fn pull_among(
         &self,
         reference: &Reference,
@@ -143,17 +132,15 @@ impl Images {
         Ok(self.image(reference.clone(), pull.run(None).await?))
     }
 
-    /// A layer of such an image, as it came, unless the disk has been short since.
+    /// Opens a compressed layer to serve it to a peer, unless it has been garbage-collected.
     #[must_use]
     pub fn lend(&self, layer: &Digest) -> Option<std::fs::File> {
         std::fs::File::open(self.inner.store.packed(layer)).ok()
     }
 
-    /// Takes the images of an archive, under the names that they have there. No [`Collector`] deletes them until they are unloaded.
+    /// Loads the images of an archive under their names. They are pinned against the [`Collector`] until unloaded.
     ///
-    /// # Errors
-    ///
-    /// [`LoadError`]; no name has changed then, unless it is the disk's.
+    /// On error no name has changed, except after a disk error.
     pub async fn load(
         &self,
         offer: ArchiveUpload,
@@ -163,22 +150,14 @@ impl Images {
         Ok(taken.into_iter().map(|(name, record)| self.image(name, record)).collect())
     }
 
-    /// The images that are loaded, in the order of their names.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk cannot be read.
+    /// The loaded images, sorted by name.
     pub fn loaded(&self) -> Result<Vec<ContainerImage>, StoreError> {
         let mut all = self.list()?;
         all.retain(|it| self.inner.store.named(&it.reference).is_some_and(|name| name.is_loaded));
         Ok(all)
     }
 
-    /// Makes a loaded image one like any other, which goes when the disk is short. Says whether it was loaded.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk refuses.
+    /// Unpins a loaded image so that it can be garbage-collected. Returns whether it was loaded.
     pub fn unload(&self, reference: &Reference) -> Result<bool, StoreError> {
         let Some(name) = self.inner.store.named(reference).filter(|name| name.is_loaded) else {
             return Ok(false);
@@ -186,22 +165,17 @@ impl Images {
         self.inner.store.put_name(&NameRecord { is_loaded: false, ..name }).map(|()| true)
     }
 
-    /// A file that is no container's image, as it comes. Nothing of it is kept, and nothing compared with its digest: whoever asks
-    /// does both.
+    /// Streams a file that is not a container image. The caller must store and verify it.
     ///
-    /// # Errors
-    ///
-    /// [`PullError::Registry`] if no place has it; the body ends with it if the download breaks too often.
+    /// Returns [`PullError::Registry`] if no endpoint has the file. The body ends with that error when retries are exhausted.
     pub async fn file(&self, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
         artifact::open(&self.inner.config, place).await
     }
 
-    /// The image that `reference` led to last, if a pod with these logins at its registry may use it as it is. Otherwise it has to be pulled,
-    /// which says what is wrong, or mends it. Asks no registry.
+    /// The stored image for `reference`, if a pod with these registry credentials may use it. Otherwise the caller must pull, which reports
+    /// or repairs the problem. Contacts no registry.
     ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if its layers cannot be read just now.
+    /// Fails if the layers cannot be read.
     pub async fn usable(
         &self,
         reference: &Reference,
@@ -221,17 +195,13 @@ impl Images {
         Ok(is_whole.then(|| self.image(reference.clone(), record)))
     }
 
-    /// The image that `reference` led to last, if all of it is here: to tell of it. Pods get theirs by [`Images::usable`].
+    /// The stored image for `reference`, for status reporting. Pods must use [`Images::usable`].
     #[must_use]
     pub fn get(&self, reference: &Reference) -> Option<ContainerImage> {
         Some(self.image(reference.clone(), self.record(reference)?))
     }
 
-    /// Every name with its image, in the names' order.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk cannot be read.
+    /// All image names with their images, sorted by name.
     pub fn list(&self) -> Result<Vec<ContainerImage>, StoreError> {
         let mut names = self.inner.store.names()?;
         names.sort_by(|left, right| left.reference.cmp(&right.reference));
@@ -242,39 +212,25 @@ impl Images {
         Ok(found.collect())
     }
 
-    /// Every image, in the order of digests, whether a name leads to it or not.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk cannot be read.
+    /// All images, including unnamed ones, sorted by digest.
     pub fn stored(&self) -> Result<Vec<StoredImage>, StoreError> {
         self.inner.store.images()
     }
 
-    /// How full the disk of the images is.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk cannot be asked.
+    /// The size and free space of the image file system.
     pub fn disk_space(&self) -> Result<DiskSpace, StoreError> {
         self.inner.store.disk_space()
     }
 
-    /// Forgets a name. The content stays until [`Images::collect`].
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk refuses.
+    /// Removes a name. The content stays until [`Images::collect`].
     pub fn remove(&self, reference: &Reference) -> Result<(), StoreError> {
         self.inner.store.remove_name(reference)
     }
 
-    /// Deletes every image that `choose` does not name, with whatever neither the others nor running pulls need. `choose` gets all
-    /// images there are, and must not ask for one: meanwhile [`Images::get`] waits, so that nobody is given an image that goes.
+    /// Deletes every image that `choose` does not return, and all content that neither the remaining images nor running pulls need.
+    /// `choose` receives all images. [`Images::get`] blocks meanwhile, so `choose` must not look up an image.
     ///
-    /// # Errors
-    ///
-    /// [`StoreError`] if the disk refuses; what was deleted until then stays deleted.
+    /// On error, earlier deletions are not undone.
     pub async fn collect(
         &self,
         choose: impl FnOnce(&[StoredImage]) -> BTreeSet<Digest>,
@@ -291,7 +247,7 @@ impl Images {
 
     fn record(&self, reference: &Reference) -> Option<ImageRecord> {
         let _not_collecting = self.inner.leases.hold();
-        // By digest, the same content under another name will do.
+        // A digest reference also matches the same content under another name.
         let store = &self.inner.store;
         store.find(reference).or_else(|| store.image(reference.digest()?))
     }

@@ -1,7 +1,7 @@
-//! Images out of an archive instead of a registry, as `docker save` and skopeo write them.
+//! Image import from `docker save` and OCI archives.
 //!
-//! An archive says last what is in it, so it goes to the disk first, into a file without a name. All its images get their names when
-//! all are unpacked, or none does. They stay until they are let go, however full the disk is; so none is taken that would fill it.
+//! An archive's index comes last, so the archive is first spooled to an anonymous file. Names are assigned only after all images are
+//! unpacked. Loaded images are pinned, so an archive that would fill the disk is rejected.
 
 mod archive;
 mod contents;
@@ -30,47 +30,43 @@ use crate::unpack::UnpackError;
 use archive::Archive;
 use contents::{Layer, VerifiedImage};
 
-/// A sender that says nothing for so long is gone, and others wait behind it.
+/// The idle timeout of an upload. Other uploads queue behind it.
 const SILENCE: Duration = Duration::from_secs(60);
-/// What each byte may take besides: 100 kB a second.
+/// The additional time allowed per byte, for a minimum rate of 100 kB/s.
 const MICROSECONDS_EACH: u64 = 10;
 
-/// An archive that is offered.
+/// The parameters of an archive upload.
 #[derive(Clone, Debug)]
 pub struct ArchiveUpload {
-    /// How long it is.
     pub bytes: u64,
-    /// What its only image is to be called, instead of what the archive says.
+    /// Overrides the name of the archive's only image.
     pub name: Option<Reference>,
-    /// Which variant of its images is taken.
     pub platform: Platform,
 }
 
-/// Why an archive's images are not here.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// It is no archive of images, or something in it is not what it should be.
+    /// The archive is malformed or fails verification.
     #[error("{0}")]
     Invalid(String),
-    /// It would fill the disk.
+    /// The archive would fill the disk.
     #[error(
-        "an archive of {bytes} bytes needs twice that room, and the disk has {spare_bytes} to spare"
+        "an archive of {bytes} bytes needs twice that space, and the disk has {spare_bytes} to spare"
     )]
     Room {
-        /// How long it is.
+        /// The archive's size.
         bytes: u64,
-        /// What is free beyond what has to stay so.
+        /// The free space above the reserve.
         spare_bytes: u64,
     },
-    /// It is not all there.
-    #[error("the archive does not come whole: {0}")]
+    /// The upload was incomplete.
+    #[error("incomplete archive upload: {0}")]
     Broken(String),
-    /// The disk refused.
     #[error(transparent)]
     Disk(#[from] StoreError),
 }
 
-/// Takes an archive, one at a time. What does not fit is refused before `body` is read.
+/// Loads one archive at a time. An archive that does not fit is rejected before `body` is read.
 pub(crate) async fn run(
     inner: &Arc<Inner>,
     offer: ArchiveUpload,
@@ -80,7 +76,7 @@ pub(crate) async fn run(
     fits(offer.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
     let limit = SILENCE
         .saturating_add(Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_EACH)));
-    let slow = |_| LoadError::Broken(format!("it takes more than {} s", limit.as_secs()));
+    let slow = |_| LoadError::Broken(format!("timed out after {} s", limit.as_secs()));
     let file = timeout(limit, receive(inner, offer.bytes, body)).await.map_err(slow)??;
     let inner = Arc::clone(inner);
     blocking(move || {
@@ -90,13 +86,13 @@ pub(crate) async fn run(
     .await
 }
 
-/// The archive and what it unpacks to are there at once.
+/// The archive and its unpacked contents must fit at the same time.
 fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
     let spare_bytes = spare(disk, free_percent);
     if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
 }
 
-/// The bytes that are free beyond what has to stay so.
+/// The free space above the reserve.
 fn spare(disk: DiskSpace, free_percent: u64) -> u64 {
     disk.free_bytes.saturating_sub((disk.total_bytes / 100).saturating_mul(free_percent))
 }
@@ -109,13 +105,13 @@ async fn receive(
     let (file, path) = inner.store.nameless()?;
     let disk = |source| StoreError::of("write the archive", &path)(source);
     let mut file = BufWriter::with_capacity(256 << 10, tokio::fs::File::from_std(file));
-    let silent = |_| LoadError::Broken(format!("nothing comes for {} s", SILENCE.as_secs()));
+    let silent = |_| LoadError::Broken(format!("no data received for {} s", SILENCE.as_secs()));
     let mut left = bytes;
     while left > 0 {
         let piece = timeout(SILENCE, body.next()).await.map_err(silent)?;
         let piece = piece.ok_or_else(|| LoadError::Broken(format!("{left} bytes are missing")))?;
         let piece = piece.map_err(|error| LoadError::Broken(error.to_string()))?;
-        let longer = || LoadError::Broken(format!("it has more than {bytes} bytes"));
+        let longer = || LoadError::Broken(format!("received more than {bytes} bytes"));
         left = left.checked_sub(piece.len() as u64).ok_or_else(longer)?;
         file.write_all(&piece).await.map_err(disk)?;
     }
@@ -123,7 +119,7 @@ async fn receive(
     Ok(file.into_inner().into_std().await)
 }
 
-/// Blocks.
+/// Unpacks and names the archive's images. Blocks.
 fn take(
     inner: &Inner,
     archive: &Archive,
@@ -136,7 +132,7 @@ fn take(
             other => other,
         };
         let found = entry.read(archive, &name, &offer.platform).map_err(about)?;
-        // Until it has a name, nothing else keeps an image.
+        // Only the lease protects the image until it has a name.
         leases.push(inner.leases.take([&found.digest]));
         check_signature(inner, &name, &found.digest).map_err(about)?;
         let record = unpack_image(inner, archive, found).map_err(about)?;
@@ -150,7 +146,7 @@ fn take(
     Ok(taken)
 }
 
-/// An image that no pod could use is refused here, where somebody reads why.
+/// Rejects an image that no pod could use, so that the user sees the reason at load time.
 fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<(), LoadError> {
     match rule_for(&inner.config.signatures, name) {
         Some(rule) if !inner.store.is_signed(image, rule) => Err(invalid(format!(
@@ -248,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_unpacks_to_no_more_than_the_disk_can_spare() {
+    fn unpacked_layer_is_limited_by_free_space() {
         let empty = [0_u8; 1024];
         let archive = archive_of("layer.tar", &empty);
         let layer =
@@ -262,7 +258,7 @@ mod tests {
             unpack_layer(&images.inner, &archive, &layer, &stack, 0)
         };
         unpacked(0).unwrap();
-        // More than the whole disk: nothing is to spare, however empty it is.
+        // A reserve above 100 % leaves no space on any disk.
         let refused = unpacked(101).unwrap_err().to_string();
         assert!(refused.contains("the disk has 0 bytes to spare"), "{refused}");
     }

@@ -1,4 +1,4 @@
-//! One lock per piece of content, for as long as somebody wants it.
+//! Per-digest async locks, which exist only while in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -14,7 +14,7 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
-    /// Waits until nobody else holds the digest's lock, and holds it until the guard is dropped.
+    /// Acquires the digest's lock.
     pub(crate) async fn hold(&self, digest: &Digest) -> OwnedMutexGuard<()> {
         let lock = {
             let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,5 @@
-//! The documents of an image: index, manifest, configuration. Only what is needed is read, and leniently, since Docker's and the OCI's
-//! forms differ in details; what decides anything is checked.
+//! OCI image index, manifest and configuration. Parsing is lenient, because the Docker and OCI formats differ in details. Only the needed
+//! fields are read and validated.
 
 mod configuration;
 
@@ -16,18 +16,18 @@ pub use configuration::ImageDefaults;
 /// The most indexes and manifests that are read to find one image. Nested indexes could otherwise multiply the work without bound.
 pub(crate) const DOCUMENTS_MAX: usize = 32;
 
-/// What manifests may be asked for.
+/// The `Accept` header of manifest requests.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
-/// One of the two documents that a reference can lead to.
+/// The document that a reference resolves to.
 #[derive(Debug)]
 pub(crate) enum Document {
     Index(Index),
     Manifest(Manifest),
 }
 
-/// A choice of manifests, one per platform.
+/// An image index, with one manifest per platform.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Index {
     manifests: Vec<IndexEntry>,
@@ -66,7 +66,7 @@ pub(crate) struct Manifest {
     pub(crate) layers: Vec<Descriptor>,
 }
 
-/// A piece of content, by digest.
+/// An OCI content descriptor.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Descriptor {
     pub(crate) digest: Digest,
@@ -89,7 +89,7 @@ where
 }
 
 impl Document {
-    /// Reads a document by its content; a registry's word for its type is not needed. The error is for people.
+    /// Parses a document by its content, ignoring the registry's media type. The error is a user-facing message.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct RawDocument {
@@ -111,7 +111,7 @@ impl Document {
             (2, None, Some(_)) => {
                 serde_json::from_slice(bytes).map(Self::Manifest).map_err(cannot_read)
             }
-            // Read both ways by different programs, a document is not what somebody signed.
+            // Tools could interpret an ambiguous document differently from its signer.
             (2, Some(_), Some(_)) => Err("it is both an index and a manifest".to_owned()),
             (2, None, None) => Err("it has neither manifests nor layers".to_owned()),
             (schema, ..) => Err(format!("its schema version is {schema}, only 2 is understood")),
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_old_and_foreign_documents_are_refused() {
+    fn ambiguous_and_unsupported_documents_are_rejected() {
         for (text, reason) in [
             (r#"{"schemaVersion":2,"manifests":[],"layers":[]}"#, "both"),
             (r#"{"schemaVersion":1,"fsLayers":[]}"#, "schema version is 1"),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_written_by_docker_is_understood() {
+    fn docker_configuration_parses() {
         let text = r#"{"architecture":"amd64","config":{"Entrypoint":null,"Cmd":["sh"],"Env":["A=b"],"User":"","WorkingDir":"",
             "Volumes":{"/data":{}},"ExposedPorts":{"6379/tcp":{}},"StopSignal":"SIGINT","OnBuild":null},"rootfs":{"type":"layers","diff_ids":[]}}"#;
         let configuration = Configuration::read(text.as_bytes()).unwrap();

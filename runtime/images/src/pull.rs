@@ -1,5 +1,4 @@
-//! Gets an image: reference → manifest → configuration → layers, each checked against the digest that led to it before anything is
-//! done with it.
+//! Image pull: reference → manifest → configuration → layers. Each is verified against its digest before use.
 
 mod download;
 mod layer;
@@ -26,85 +25,69 @@ use remote::RemoteRepository;
 use resolve::ResolvedImage;
 pub use save::save;
 
-/// Manifests and indexes; the distribution specification asks registries to take 4 MiB.
+/// The size limit of manifests and indexes, from the distribution specification.
 pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
 /// Configurations carry the image's whole history.
 pub(crate) const CONFIGURATION_BYTES_MAX: usize = 8 << 20;
 
-/// Why an image could not be got (`ErrImagePull`). The messages name what was asked, where, and what is wrong with the answer.
+/// A failed pull (`ErrImagePull`). Messages name the request, the endpoint and the cause.
 #[derive(Debug, Error)]
 pub enum PullError {
-    /// No place had it, or could be asked. Each place's reason, in the order they were asked.
+    /// No endpoint delivered the content.
     #[error("failed to pull image {reference:?}: {}", join(places))]
     Registry {
-        /// What was asked for.
         reference: String,
-        /// Why each place did not give it.
+        /// Each endpoint's error, in the order tried.
         places: Vec<RegistryError>,
     },
-    /// What arrived is not what its digest says.
+    /// The content does not match its digest.
     #[error(
         "failed to pull image {reference:?}: {what} digest mismatch: expected {expected}, got {actual}"
     )]
     Digest {
-        /// What was asked for.
         reference: String,
         /// `manifest`, `config` or `layer`.
         what: &'static str,
-        /// What it should be.
         expected: Digest,
-        /// What it is.
         actual: Digest,
     },
-    /// The machine's config asks for a signature, and the image has none that counts.
+    /// The machine config requires a signature, and the image has no valid one.
     #[error(
         "failed to pull image {reference:?}: {digest} is not signed by a key that imageSignatures has for {rule} ({others} other signatures)"
     )]
     Unsigned {
-        /// What was asked for.
         reference: String,
-        /// What it led to.
         digest: Digest,
-        /// Which images the rule is for.
+        /// The image pattern of the rule.
         rule: String,
-        /// How many it has that do not count.
+        /// The number of signatures that were not accepted.
         others: usize,
     },
-    /// The image's documents make no sense.
+    /// The manifest or configuration is invalid.
     #[error("failed to pull image {reference:?}: {reason}")]
     Invalid {
-        /// What was asked for.
         reference: String,
-        /// What is wrong.
         reason: String,
     },
-    /// The image is not made for this machine.
+    /// The image has no variant for this platform.
     #[error("failed to pull image {reference:?}: no match for platform {platform} in manifest: it has {}", available.join(", "))]
     Platform {
-        /// What was asked for.
         reference: String,
-        /// What was looked for.
         platform: Platform,
-        /// What there is.
         available: Vec<String>,
     },
     /// A layer cannot be unpacked.
     #[error("failed to pull image {reference:?}: layer {layer}: {}", chain(source))]
     Unpack {
-        /// What was asked for.
         reference: String,
-        /// Which layer.
         layer: Digest,
-        /// The cause.
         source: UnpackError,
     },
-    /// The disk refused.
+    /// The image store failed.
     #[error("failed to pull image {reference:?}: {}", chain(source))]
     Disk {
-        /// What was asked for.
         reference: String,
-        /// The cause.
         source: StoreError,
     },
 }
@@ -133,12 +116,12 @@ pub(crate) struct Pull<'a> {
     pub(crate) leases: &'a Leases,
     pub(crate) reference: &'a Reference,
     pub(crate) platform: &'a Platform,
-    /// Who is asked for layers first; `None` of an image that is neither borrowed nor lent.
+    /// The peers to try first for layers; `None` disables peer-to-peer distribution of this image.
     pub(crate) neighbours: Option<&'a [Box<dyn LayerPeer>]>,
 }
 
 impl Pull<'_> {
-    /// Pulls. Content that is here already is not fetched again.
+    /// Pulls the image, skipping content that is already stored.
     pub(crate) async fn run(
         &self,
         credential: Option<&Credential>,
@@ -199,7 +182,7 @@ impl Pull<'_> {
         Ok(record)
     }
 
-    /// Notes for whom the image is. What has been for everybody stays so.
+    /// Records which credentials may use the image. A public image stays public.
     fn note_login(&self, image: &Digest, login: Option<&Credential>) -> Result<(), PullError> {
         let noted = match login {
             None => self.store.open_to_all(image),
@@ -209,7 +192,7 @@ impl Pull<'_> {
         noted.map_err(|source| self.disk(source))
     }
 
-    /// Whether the image is here, and may be used with this login.
+    /// Whether the image is stored and may be used with these credentials.
     fn has_for(&self, image: &Digest, login: Option<&Credential>) -> bool {
         let logins = login.map(std::slice::from_ref).unwrap_or_default();
         self.store.image(image).is_some() && self.store.is_for(image, self.reference.host(), logins)
@@ -262,13 +245,13 @@ impl Pull<'_> {
     }
 }
 
-/// Runs what blocks where it may.
+/// Runs blocking work on Tokio's blocking pool.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(|| crate::panic_boundary::run(work)).await {
         Ok(value) => value.expect("blocking work on an image panicked"),
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is going down, and with it whoever waits here.
+            // The runtime is shutting down and will drop this task.
             Err(_) => std::future::pending().await,
         },
     }

@@ -1,5 +1,5 @@
-//! Image references as people write them, `[host/]path[:tag][@digest]`, with the field's defaults filled in: no host means `docker.io`,
-//! there a single word means `library/<word>`, and no tag or digest means `latest`.
+//! Image references, `[host/]path[:tag][@digest]`, normalized as in Docker: the default host is `docker.io`, where a single name means
+//! `library/<name>`, and the default tag is `latest`.
 //!
 //! Grammar: the distribution project's reference specification.
 
@@ -24,10 +24,9 @@ pub struct Reference {
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
-/// Why a text is no reference (`InvalidImageName`).
+/// An invalid image reference (`InvalidImageName`).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ReferenceError {
-    /// It names nothing.
     #[error("couldn't parse image name {0:?}: invalid reference format")]
     Format(String),
     /// Repositories are written in lower case.
@@ -38,7 +37,7 @@ pub enum ReferenceError {
         "couldn't parse image name {0:?}: repository name must not be more than 255 characters"
     )]
     Length(String),
-    /// Not a digest that we can check.
+    /// The digest is malformed or not SHA-256.
     #[error("{0:?} is not a sha256 digest")]
     Digest(String),
 }
@@ -56,19 +55,18 @@ impl Reference {
         &self.repository
     }
 
-    /// The tag. Meaningless beside a digest.
+    /// The tag, which is ignored if there is a digest.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// The digest.
     #[must_use]
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// What to ask a registry for: the digest if there is one, else the tag.
+    /// The reference to request from a registry: the digest, or else the tag.
     #[must_use]
     pub fn selector(&self) -> &str {
         match (&self.digest, &self.tag) {
@@ -276,7 +274,7 @@ mod tests {
     const HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
     #[test]
-    fn references_are_completed_as_docker_does() {
+    fn references_are_normalized_as_in_docker() {
         let with_digest = format!("busybox@sha256:{HEX}");
         let full = format!("docker.io/library/busybox@sha256:{HEX}");
         let both = format!("ghcr.io/a/b:v1@sha256:{HEX}");
@@ -298,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_references_are_rejected() {
         let long = format!("x.io/{}", "a".repeat(256));
         for text in [
             "",
@@ -332,7 +330,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_accepted_reads_back_and_is_safe_in_a_url(text in "[a-zA-Z0-9./:@_% -]{0,60}") {
+        fn valid_reference_round_trips_and_is_url_safe(text in "[a-zA-Z0-9./:@_% -]{0,60}") {
             if let Ok(reference) = text.parse::<Reference>() {
                 prop_assert_eq!(&reference.to_string().parse::<Reference>().unwrap(), &reference);
                 prop_assert!(!reference.repository().contains("..") && !reference.repository().contains(['%', ' ', '?', ':', '@']));

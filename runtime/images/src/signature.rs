@@ -1,10 +1,9 @@
-//! Who has to have signed an image, and whether they have. Pure.
+//! Image signature policy and verification, as pure functions.
 //!
-//! Signatures are cosign's, made with a key: ECDSA P-256 over SHA-256. Certificates, logs of transparency and times in them are not looked at,
-//! and neither is the name under which the image was signed. They are kept as they came and checked at each use, so a key that is taken
-//! out of the config counts for nothing from then on.
+//! Signatures are key-based cosign signatures: ECDSA P-256 over SHA-256. Certificates, transparency logs, timestamps and the signed image
+//! name are ignored. Signatures are stored unchanged and verified at each use, so removing a key from the config takes effect at once.
 //!
-//! Specifications: cosign's signature specification (simple signing); Sigstore's bundle, DSSE and in-toto's statement.
+//! Specifications: cosign's simple signing, the Sigstore bundle, DSSE and the in-toto statement.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,22 +13,22 @@ use serde_json::Value;
 
 use crate::reference::{Digest, Reference};
 
-/// An uncompressed point of P-256, with which its SubjectPublicKeyInfo ends.
+/// The size of the uncompressed P-256 point at the end of a SubjectPublicKeyInfo.
 const POINT_BYTES: usize = 65;
 const STATEMENT: &str = "application/vnd.in-toto+json";
-/// Other statements of the same key say something of an image, as what is wrong with it, and not that it may run.
+/// The predicate type of a signature. Other attestations by the same key, such as vulnerability reports, do not approve an image.
 const SIGNS: &str = "https://sigstore.dev/cosign/sign/v1";
 
-/// Who has to have signed some images.
+/// The signing keys required for a set of images.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignatureRule {
-    /// `*`, a registry, or a path in one, in lower case. Of the rules that an image falls under, the longest counts.
+    /// `*`, a registry or a repository prefix, in lower case. The longest match applies.
     pub images: String,
-    /// One of them has to have signed: SubjectPublicKeyInfo in DER, ECDSA P-256. With none, no signature is needed.
+    /// The accepted ECDSA P-256 keys, as DER SubjectPublicKeyInfo. If empty, no signature is required.
     pub keys: Vec<Vec<u8>>,
 }
 
-/// A signature, and what it is of.
+/// A signature with its payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature {
     pub(crate) form: PayloadFormat,
@@ -39,12 +38,11 @@ pub(crate) struct Signature {
     pub(crate) signature: String,
 }
 
-/// How a payload says which image it is of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PayloadFormat {
-    /// Under the tag `sha256-….sig`.
+    /// Simple signing, stored under the tag `sha256-….sig`.
     Simple,
-    /// In a bundle that refers to the image.
+    /// An in-toto statement in a Sigstore bundle.
     Statement,
 }
 
@@ -60,13 +58,13 @@ pub(crate) fn rule_for<'a>(
     longest.map(|(_, rule)| rule).filter(|rule| !rule.keys.is_empty())
 }
 
-/// With a slash at its end, and one spelling of its host.
+/// Normalizes the host and appends a slash.
 fn plain(name: &str) -> String {
     format!("{name}/").to_ascii_lowercase().replacen(":443/", "/", 1)
 }
 
 impl SignatureRule {
-    /// Whether this says, by one of the keys, that the image of that digest may run.
+    /// Whether the signature is by one of the rule's keys and covers this image.
     pub(crate) fn accepts(&self, signed: &Signature, image: &Digest) -> bool {
         let Ok(signature) = STANDARD.decode(&signed.signature) else { return false };
         let message = signed.message();
@@ -80,7 +78,7 @@ impl SignatureRule {
 }
 
 impl Signature {
-    /// The one that a bundle has.
+    /// Extracts the signature from a Sigstore bundle.
     pub(crate) fn in_bundle(bundle: &[u8]) -> Option<Self> {
         let bundle: Value = serde_json::from_slice(bundle).unwrap_or_default();
         let envelope = &bundle["dsseEnvelope"];
@@ -90,7 +88,7 @@ impl Signature {
         Some(Self { form: PayloadFormat::Statement, payload, signature })
     }
 
-    /// What was signed.
+    /// The signed message.
     fn message(&self) -> String {
         let payload = &self.payload;
         match self.form {
@@ -122,9 +120,9 @@ impl Signature {
 mod tests {
     use super::*;
 
-    /// As cosign 3.0.4 has signed one image, in both forms.
+    /// The fixtures are signatures by cosign 3.0.4, in both formats.
     #[test]
-    fn what_cosign_has_signed_counts_for_that_image_alone() {
+    fn cosign_signature_is_valid_only_for_its_image() {
         let key = "MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEsidxvWMVmKomY1i4EBLncXvDVdMhBt3qHU/LXlhMVxyjkWqfI0X+klN0NCV72tB5lyro7WcC0EaBAIGkR8DIHA==";
         let payload = r#"{"critical":{"identity":{"docker-reference":"127.0.0.1:5000/app"},"image":{"docker-manifest-digest":"sha256:53b9639b258ae3697dd7638ec7cd4e9f6945e9673a277e57dfba09c21848cb4f"},"type":"cosign container image signature"},"optional":null}"#;
         let signature = "MEUCIQDRMPbdexx89y2NyjJQjOsfaZ6mGLFadDu3MGxznnJsxwIgJCTEH2ihW8SvqWDzBZkJRXWpzGGv/lrUmUCU2XftFko=";
@@ -144,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_rule_counts_however_the_host_is_spelled() {
+    fn longest_rule_applies_for_any_host_spelling() {
         let rule = |images: &str, keys| SignatureRule {
             images: images.to_owned(),
             keys: vec![Vec::new(); keys],

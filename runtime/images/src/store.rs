@@ -1,18 +1,15 @@
-//! Images on disk. Content is known by digest, names point to images, and everything appears in one step: a file or folder under its final
-//! name is whole.
+//! Content-addressed image store on disk. Names point to images. Every file and directory appears atomically under its final name.
 //!
-//! ```text
-//! blobs/sha256/<digest>     manifests that older versions cached; unused, and collected with their image
-//! layers/<id>/              unpacked layers, by diff ID or chain ID (see `stack`)
-//! packed/<digest>           layers as they came, for other machines; not synced, and gone with any collection
-//! implied/<diff id>         written only by older releases (see `Store::has_implied_parents`)
-//! sums/<id>                 what a layer's folder was when it was unpacked (see `sums`)
-//! signatures/<digest>       those of an image that have counted (see `access`)
-//! logins/<digest>           of a private image: marks of the logins that it was given to
-//! images/<digest>           ImageRecord, by the digest of what the reference led to
-//! names/<hash>              NameRecord: a reference and the digest it led to last
-//! ingest/                   downloads (kept, to be taken up again), and layers being unpacked or deleted (worthless after a restart)
-//! ```
+//! - `blobs/sha256/<digest>`: manifests cached by older versions; unused, and collected with their image.
+//! - `layers/<id>/`: unpacked layers, by diff ID or chain ID.
+//! - `packed/<digest>`: compressed layers for peers; not synced, and deleted by every collection.
+//! - `implied/<diff id>`: written only by older releases (see `Store::has_implied_parents`).
+//! - `sums/<id>`: the checksum of an unpacked layer.
+//! - `signatures/<digest>`: an image's accepted signatures (see `access`).
+//! - `logins/<digest>`: hashes of the credentials that have pulled a private image.
+//! - `images/<digest>`: an `ImageRecord`, by manifest or index digest.
+//! - `names/<hash>`: a `NameRecord`, with a reference and its last resolved digest.
+//! - `ingest/`: resumable downloads, and layers being unpacked or deleted, which are discarded at startup.
 
 mod access;
 mod checksums;
@@ -36,19 +33,18 @@ use crate::reference::{Digest, Reference};
 
 pub(crate) use checksums::ATTRIBUTE_BYTES_MAX;
 
-/// The folders in which all goes by a digest, and stays as long as an image needs that.
+/// The directories whose entries are named by digest and kept while an image needs them.
 const BY_DIGEST: [&str; 8] =
     ["blobs/sha256", "layers", "packed", "implied", "sums", "signatures", "logins", "ingest"];
-/// The extension of what is to be deleted.
+/// The extension of entries that await deletion.
 const ASIDE: &str = "aside";
 
-/// Why the store cannot be used.
+/// An I/O error of the image store.
 #[derive(Debug, Error)]
 #[error("cannot {action} {}", path.display())]
 pub struct StoreError {
     action: &'static str,
     path: PathBuf,
-    /// The cause.
     #[source]
     source: io::Error,
 }
@@ -66,7 +62,7 @@ impl StoreError {
     }
 }
 
-/// One image as the store remembers it.
+/// The stored metadata of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) digest: Digest,
@@ -82,28 +78,28 @@ pub(crate) struct ImageRecord {
 pub(crate) struct NameRecord {
     pub(crate) reference: Reference,
     pub(crate) digest: Digest,
-    /// It came in an archive, and there may be no place to get it from again.
+    /// The image was loaded from an archive, and may not be available from any registry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_loaded: bool,
 }
 
-/// An image as a collection sees it.
+/// The garbage collector's view of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredImage {
-    /// What a reference led to.
+    /// The manifest or index digest.
     pub digest: Digest,
-    /// The references that lead to it now. A running container's image may have none any more.
+    /// The references that point to the image. A running container's image may have none.
     pub names: BTreeSet<Reference>,
-    /// Its layers, which other images may share.
+    /// The layers, which other images may share.
     pub layers: BTreeSet<Digest>,
-    /// Whether one of its names came with an archive, and so keeps it.
+    /// Whether a name from an archive pins the image.
     pub is_loaded: bool,
 }
 
-/// What a collection took away.
+/// The result of a garbage collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcResult {
-    /// Images forgotten.
+    /// Images deleted.
     pub images: usize,
     /// Layers deleted.
     pub layers: usize,
@@ -112,13 +108,13 @@ pub struct GcResult {
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     root: PathBuf,
-    /// Makes temporary names.
+    /// The counter for temporary names.
     count: Arc<AtomicU64>,
     seen: Arc<checksums::VerifiedLayers>,
 }
 
 impl Store {
-    /// Opens the store, and clears what a crash left half done.
+    /// Opens the store and removes incomplete content.
     pub(crate) fn open(root: PathBuf) -> Result<Self, StoreError> {
         let store = Self { root, count: Arc::default(), seen: Arc::default() };
         for folder in BY_DIGEST.into_iter().chain(["images", "names"]) {
@@ -126,7 +122,7 @@ impl Store {
             fs::create_dir_all(&path).map_err(StoreError::of("make", &path))?;
         }
         for path in store.paths("ingest")? {
-            // A download goes by its digest; everything else is half done.
+            // Downloads are plain files named by digest. Everything else is incomplete.
             if path.is_dir() || path.extension().is_some() {
                 remove_all(&path)?;
             }
@@ -138,17 +134,17 @@ impl Store {
         self.root.join("layers").join(diff_id.hex())
     }
 
-    /// Where a layer is kept for other machines.
+    /// The path of a compressed layer that is kept for peers.
     pub(crate) fn packed(&self, digest: &Digest) -> PathBuf {
         self.root.join("packed").join(digest.hex())
     }
 
-    /// Where a blob is downloaded to.
+    /// The path of a blob download.
     pub(crate) fn download(&self, digest: &Digest) -> PathBuf {
         self.root.join("ingest").join(digest.hex())
     }
 
-    /// An empty folder to unpack a layer in.
+    /// Creates an empty directory to unpack a layer in.
     pub(crate) fn unpacking(&self) -> Result<PathBuf, StoreError> {
         let path = self.temporary("layer");
         fs::create_dir(&path)
@@ -157,7 +153,7 @@ impl Store {
         Ok(path)
     }
 
-    /// An empty file that goes when it is closed, and what it was called.
+    /// Creates an unlinked temporary file, and returns it with its former path.
     pub(crate) fn nameless(&self) -> Result<(File, PathBuf), StoreError> {
         let path = self.temporary("archive");
         let file = File::create_new(&path).map_err(StoreError::of("make", &path))?;
@@ -165,7 +161,7 @@ impl Store {
         Ok((file, path))
     }
 
-    /// A name that nothing else has while this process runs.
+    /// A temporary path that is unique within this process.
     fn temporary(&self, kind: &str) -> PathBuf {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         self.root.join("ingest").join(format!("{number}.{kind}"))
@@ -191,7 +187,7 @@ impl Store {
         self.put_record(&self.name(&record.reference), record)
     }
 
-    /// The image that a reference led to last, if all of it is here.
+    /// The image that a reference last resolved to, if all its layers are present.
     pub(crate) fn find(&self, reference: &Reference) -> Option<ImageRecord> {
         self.image(&self.named(reference)?.digest)
     }
@@ -200,7 +196,7 @@ impl Store {
         read_record::<NameRecord>(&self.name(reference)).filter(|it| it.reference == *reference)
     }
 
-    /// An image by digest, if all of it is here.
+    /// The image with this digest, if all its layers are present.
     pub(crate) fn image(&self, digest: &Digest) -> Option<ImageRecord> {
         let record: ImageRecord = read_record(&self.root.join("images").join(digest.hex()))?;
         record.diff_ids.iter().all(|diff_id| self.layer(diff_id).is_dir()).then_some(record)
@@ -214,7 +210,7 @@ impl Store {
         remove(&self.name(reference))
     }
 
-    /// Every image, whether a name leads to it or not.
+    /// All images, including unnamed ones.
     pub(crate) fn images(&self) -> Result<Vec<StoredImage>, StoreError> {
         let mut names: BTreeMap<Digest, BTreeSet<Reference>> = BTreeMap::new();
         let mut loaded = BTreeSet::new();
@@ -232,8 +228,8 @@ impl Store {
         Ok(stored.collect())
     }
 
-    /// Forgets every image that is not in `keep`, and sets aside what neither the others nor `leased` content need. Names go
-    /// before images and images before layers, so that a crash leaves no name without an image and no image without its layers.
+    /// Removes the images that are not in `keep`, and marks content for deletion that is neither needed nor `leased`. Names are removed
+    /// before images, and images before layers, so that a crash leaves no dangling reference.
     pub(crate) fn forget(
         &self,
         keep: &BTreeSet<Digest>,
@@ -260,11 +256,11 @@ impl Store {
         for folder in BY_DIGEST {
             for path in self.paths(folder)? {
                 let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-                // With an extension it is somebody's work in progress, or set aside already.
+                // An entry with an extension is in progress or already marked.
                 if path.extension().is_some() || (needed.contains(name) && folder != "packed") {
                     continue;
                 }
-                // Half a layer must not look like a whole one.
+                // Rename first, so that a partly deleted layer never looks complete.
                 let aside = self.temporary(ASIDE);
                 fs::rename(&path, &aside).map_err(StoreError::of("delete", &path))?;
                 collected.layers += usize::from(folder == "layers");
@@ -273,7 +269,7 @@ impl Store {
         Ok(collected)
     }
 
-    /// Deletes what was set aside.
+    /// Deletes the marked content.
     pub(crate) fn sweep(&self) -> Result<(), StoreError> {
         let all = self.paths("ingest")?.into_iter();
         let aside = all.filter(|path| path.extension().is_some_and(|kind| kind == ASIDE));
@@ -283,19 +279,19 @@ impl Store {
     pub(crate) fn disk_space(&self) -> Result<DiskSpace, StoreError> {
         let found = rustix::fs::statvfs(&self.root);
         let found = found
-            .map_err(|error| StoreError::of("ask for the room of", &self.root)(error.into()))?;
+            .map_err(|error| StoreError::of("get the free space of", &self.root)(error.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         Ok(DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
     }
 
-    /// The bytes that a layer takes on the disk; none if it is not there.
+    /// The disk usage of a layer; zero if it is missing.
     pub(crate) fn layer_bytes(&self, diff_id: &Digest) -> u64 {
         let mut folders = vec![self.layer(diff_id)];
         let mut bytes = 0_u64;
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else { continue };
-                // A file of several names is counted in parts.
+                // Each hard link counts for its share of the file.
                 let size = metadata.blocks().saturating_mul(512);
                 bytes = bytes.saturating_add(size.checked_div(metadata.nlink()).unwrap_or(size));
                 if metadata.is_dir() {
@@ -318,7 +314,7 @@ impl Store {
         Ok(paths)
     }
 
-    /// Every readable record of a folder. A damaged one is as good as none: its image is pulled again.
+    /// All readable records in a directory. A corrupt record is ignored, so its image is pulled again.
     fn records<T: DeserializeOwned>(&self, folder: &str) -> Result<Vec<T>, StoreError> {
         Ok(self.paths(folder)?.iter().filter_map(|path| read_record(path)).collect())
     }
@@ -329,7 +325,7 @@ impl Store {
         self.put(path, &bytes)
     }
 
-    /// Writes a file in one durable step.
+    /// Writes a file atomically and durably.
     fn put(&self, path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
         let temporary = self.temporary("new");
         let written = File::create(&temporary).and_then(|mut file| {

@@ -28,13 +28,12 @@ use stream::HashingReader;
 use tar::{Archive, Entry, Kind};
 use tree::Tree;
 
-/// Why a layer cannot be unpacked.
 #[derive(Debug, Error)]
 pub enum UnpackError {
-    /// The archive is broken or of an unknown kind.
+    /// The archive is corrupt or has an unknown format.
     #[error("the archive is damaged: {0}")]
     Archive(String),
-    /// An entry's path leads out of the layer.
+    /// An entry's path escapes the layer.
     #[error("{path:?} leads out of the layer")]
     Escape {
         /// The entry's path or link target.
@@ -49,11 +48,8 @@ pub enum UnpackError {
     /// An entry could not be created.
     #[error("cannot {action} {path:?}")]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which entry.
         path: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -62,7 +58,7 @@ pub enum UnpackError {
     Read(#[source] io::Error),
 }
 
-/// What came out of a layer.
+/// The result of unpacking a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnpackedLayer {
     /// The digest of the uncompressed archive.

@@ -1,13 +1,13 @@
-//! A pod's control group, for whoever has to end it: the shim for its containers, the agent for a pod whose shim is dead.
+//! Killing and removing pod cgroups. The shim uses this for its containers, and the agent for a pod whose shim has died.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Where the kernel shows control groups.
+/// The cgroup2 mount point.
 pub const ROOT: &str = "/sys/fs/cgroup";
 
-/// A control group (cgroup v2), which may or may not exist.
+/// A handle to a cgroup (v2), which may not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
     path: PathBuf,
@@ -20,23 +20,18 @@ impl Cgroup {
         Self { path: Path::new(ROOT).join(cgroup.trim_start_matches('/')) }
     }
 
-    /// The group `name` below this one.
+    /// The child cgroup `name`.
     #[must_use]
     pub fn below(&self, name: &str) -> Self {
         Self { path: self.path.join(name) }
     }
 
-    /// Its folder.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Sends SIGKILL to every process in the group and below it, at once and without a race. A group that is gone counts as killed.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's.
+    /// Atomically sends SIGKILL to all processes in the cgroup and its descendants. A missing cgroup is not an error.
     pub fn kill(&self) -> io::Result<()> {
         match fs::write(self.path.join("cgroup.kill"), "1") {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -44,15 +39,14 @@ impl Cgroup {
         }
     }
 
-    /// Whether any process is left in the group or below it. A group that is gone has none.
+    /// Whether the cgroup or a descendant has a process. False for a missing cgroup.
     #[must_use]
     pub fn is_populated(&self) -> bool {
         fs::read_to_string(self.path.join("cgroup.events"))
             .is_ok_and(|events| events.lines().any(|line| line == "populated 1"))
     }
 
-    /// Removes the group and every group below it. True once it is gone; false while processes are in it, or the kernel still lets go of
-    /// the last one: ask again.
+    /// Removes the cgroup and its descendants. Returns false while processes remain or are still exiting; retry then.
     #[must_use]
     pub fn remove(&self) -> bool {
         remove_tree(&self.path)

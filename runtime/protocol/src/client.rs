@@ -11,25 +11,24 @@ use thiserror::Error;
 use crate::frame::{self, Decoder, FrameError};
 use crate::{ContainerConfig, Event, ExecConfig, ExecExit, Failure, PodStatus, Reply, Request};
 
-/// Why a request got no good answer.
+/// A failed request to a shim.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// The socket failed. `NotFound` and `ConnectionRefused` from [`Client::connect`], `UnexpectedEof` from anything else, mean
-    /// that the shim is dead: kill the pod's control group.
+    /// A socket error. `NotFound` or `ConnectionRefused` from [`Client::connect`], and `UnexpectedEof` from other calls, mean that the shim
+    /// has died and the pod's cgroup must be killed.
     #[error("the shim cannot be reached")]
     Socket(#[from] io::Error),
-    /// What arrived is not this protocol.
-    #[error("the shim's answer cannot be understood")]
+    #[error("cannot decode the shim's reply")]
     Frame(#[from] FrameError),
-    /// The shim refused, or failed to do it.
+    /// The shim rejected the request or failed to execute it.
     #[error("{}", .0.message)]
     Refused(Failure),
-    /// An answer to another question.
-    #[error("the shim answered something else: {0:?}")]
+    /// The reply does not match the request.
+    #[error("unexpected reply from the shim: {0:?}")]
     Unexpected(Box<Reply>),
 }
 
-/// A connection to one shim; see the crate's documentation for what it may be used for after which request.
+/// A connection to one shim. The crate documentation lists the requests that take over a connection.
 #[derive(Debug)]
 pub struct Client {
     stream: UnixStream,
@@ -37,29 +36,17 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects.
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Socket`] if nobody listens at `path`.
+    /// Connects to the shim's socket at `path`.
     pub fn connect(path: &Path) -> Result<Self, ClientError> {
         Ok(Self { stream: UnixStream::connect(path)?, decoder: Decoder::default() })
     }
 
-    /// Limits how long each later wait for an answer may take; `None` waits for ever.
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Socket`] if the limit is zero.
+    /// Sets the reply timeout; `None` disables it. A zero timeout is an error.
     pub fn set_timeout(&self, timeout: Option<Duration>) -> Result<(), ClientError> {
         Ok(self.stream.set_read_timeout(timeout)?)
     }
 
-    /// Asks, and waits for the answer. [`Reply::Failed`] becomes [`ClientError::Refused`].
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Sends a request and waits for the reply. [`Reply::Failed`] becomes [`ClientError::Refused`].
     pub fn call(
         &mut self,
         request: &Request,
@@ -74,10 +61,6 @@ impl Client {
     }
 
     /// Waits for the next reply.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
     pub fn receive(&mut self) -> Result<Reply, ClientError> {
         loop {
             if let Some(reply) = self.decoder.next_message()? {
@@ -99,11 +82,7 @@ impl Client {
         }
     }
 
-    /// The pod as it is now.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`]; so for all that follow.
+    /// Returns the pod's current status.
     pub fn status(&mut self) -> Result<PodStatus, ClientError> {
         match self.call(&Request::Status, &[])? {
             Reply::Status(status) => Ok(status),
@@ -111,11 +90,7 @@ impl Client {
         }
     }
 
-    /// The pod as it is now, and every change from here on.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Returns the pod's current status and a subscription to all later changes.
     pub fn subscribe(mut self) -> Result<(PodStatus, Subscription), ClientError> {
         match self.call(&Request::Subscribe, &[])? {
             Reply::Status(status) => Ok((status, Subscription(self))),
@@ -123,11 +98,7 @@ impl Client {
         }
     }
 
-    /// Makes a container and returns its first process.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Creates a container and returns the PID of its init process.
     pub fn create(&mut self, config: ContainerConfig) -> Result<i32, ClientError> {
         match self.call(&Request::Create(Box::new(config)), &[])? {
             Reply::Created { pid } => Ok(pid),
@@ -135,66 +106,38 @@ impl Client {
         }
     }
 
-    /// Lets a created container run.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Starts a created container.
     pub fn start(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::Start { id: id.to_owned() }, &[])
     }
 
-    /// Signals a container's first process.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Signals a container's init process.
     pub fn signal(&mut self, id: &str, signal: i32) -> Result<(), ClientError> {
         self.done(&Request::Signal { id: id.to_owned(), signal, all: false }, &[])
     }
 
     /// Kills every process of a container.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
     pub fn kill(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::Signal { id: id.to_owned(), signal: 9, all: true }, &[])
     }
 
-    /// Forgets an ended container.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Removes an exited container.
     pub fn remove(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::Remove { id: id.to_owned() }, &[])
     }
 
     /// Kills every process of every container.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
     pub fn stop_pod(&mut self) -> Result<(), ClientError> {
         self.done(&Request::StopPod, &[])
     }
 
-    /// Ends the shim.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Tells the shim to exit.
     pub fn shutdown(mut self) -> Result<(), ClientError> {
         self.done(&Request::Shutdown, &[])
     }
 
-    /// Runs a process in a container. `stdio` are its standard input, output and error; the shim's copies are closed once the
-    /// process has them.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Runs a process in a container. `stdio` are its standard input, output and error; the shim closes its copies once the process has
+    /// them.
     pub fn exec(
         self,
         container: &str,
@@ -206,12 +149,7 @@ impl Client {
         Ok(exec)
     }
 
-    /// Runs a process in a container on a terminal, and returns the terminal's master side: read its output, write its input, set
-    /// its size on it.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Runs a process in a container on a terminal, and returns the terminal's master side for I/O and resizing.
     pub fn exec_terminal(
         self,
         container: &str,
@@ -237,12 +175,7 @@ impl Client {
         }
     }
 
-    /// Copies a container's output to the second and third descriptor and feeds its standard input from the first, until the value
-    /// that this returns is dropped.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Attaches `stdio` to a container's standard input, output and error, until the returned value is dropped.
     pub fn attach(
         mut self,
         id: &str,
@@ -253,10 +186,6 @@ impl Client {
     }
 
     /// Sets the size of a container's terminal.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
     pub fn resize(&mut self, id: &str, size: crate::TerminalSize) -> Result<(), ClientError> {
         self.done(&Request::Resize { id: id.to_owned(), size }, &[])
     }
@@ -268,7 +197,7 @@ impl AsFd for Client {
     }
 }
 
-/// Changes of a pod, in order and without a gap after the status that came first.
+/// A pod's events, in order and with no gap after the initial status.
 #[derive(Debug)]
 pub struct Subscription(Client);
 
@@ -285,30 +214,22 @@ impl Subscription {
         }
     }
 
-    /// Limits how long each wait may take.
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Socket`] if the limit is zero.
+    /// Sets the timeout for each event. A zero timeout is an error.
     pub fn set_timeout(&self, timeout: Option<Duration>) -> Result<(), ClientError> {
         self.0.set_timeout(timeout)
     }
 }
 
-/// A process that runs in a container. Dropping this kills it, unless [`Exec::wait`] saw its end.
+/// An exec'd process. It is killed on drop, unless [`Exec::wait`] has seen it exit.
 #[derive(Debug)]
 pub struct Exec {
     client: Client,
-    /// The process, as the node sees it.
+    /// The PID in the node's namespace.
     pub pid: i32,
 }
 
 impl Exec {
-    /// Waits for its end.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Waits for the process to exit.
     pub fn wait(mut self) -> Result<ExecExit, ClientError> {
         match self.client.receive()? {
             Reply::ExecExited(exit) => Ok(exit),
@@ -316,11 +237,7 @@ impl Exec {
         }
     }
 
-    /// Limits how long `wait` may take.
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Socket`] if the limit is zero.
+    /// Sets the timeout of `wait`. A zero timeout is an error.
     pub fn set_timeout(&self, timeout: Option<Duration>) -> Result<(), ClientError> {
         self.client.set_timeout(timeout)
     }
@@ -331,11 +248,7 @@ impl Exec {
 pub struct Attachment(Client);
 
 impl Attachment {
-    /// Waits until the shim ends the attachment, which it does when the container has ended and its output was copied.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Waits until the container has exited and its output has been copied.
     pub fn wait(mut self) -> Result<(), ClientError> {
         match self.0.receive() {
             Err(ClientError::Socket(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {

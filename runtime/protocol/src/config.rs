@@ -1,8 +1,8 @@
-//! What a pod and its containers should be: the agent decides all of it, the shim only carries it out.
+//! Pod and container configuration, comparable to the CRI's. The agent decides every value, and the shim applies them.
 
 use serde::{Deserialize, Serialize};
 
-/// One pod, as its shim needs to know it. Written to [`crate::paths::pod_config`] before the shim starts.
+/// The pod sandbox configuration. Written to [`crate::paths::pod_config`] before the shim starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodConfig {
     /// The pod's `metadata.uid`.
@@ -13,44 +13,43 @@ pub struct PodConfig {
     pub namespace: String,
     /// Host name inside the pod, at most 64 bytes. Not used with `host_network`, which keeps the node's name.
     pub hostname: String,
-    /// The pod's control group below the cgroup2 mount: absolute, for instance `/podium/pods/<uid>`.
+    /// The pod's cgroup, as an absolute path below the cgroup2 mount, such as `/podium/pods/<uid>`.
     pub cgroup: String,
-    /// Limits of the pod as a whole, on its control group.
+    /// The limits of the pod's cgroup.
     pub resources: Resources,
     /// Use the node's network and host name.
     pub host_network: bool,
-    /// See the node's processes.
+    /// Use the node's PID namespace.
     pub host_pid: bool,
     /// Use the node's System V IPC, message queues and `/dev/shm`.
     pub host_ipc: bool,
-    /// Keep the node's mount namespace, so that [`Propagation::Bidirectional`] can reach it. Only for pods that ask for that:
-    /// what such a shim mounts is left behind when it is killed.
+    /// Use the node's mount namespace, as [`Propagation::Bidirectional`] requires. Set it only for such pods: a killed shim then leaks its
+    /// mounts.
     pub host_mounts: bool,
     /// Namespaced sysctls, named with dots or slashes (`net.ipv4.ip_unprivileged_port_start`).
     pub sysctls: Vec<(String, String)>,
     /// Size of the `/dev/shm` that the pod's containers share. 0 means the usual 64 MiB.
     pub shm_bytes: u64,
-    /// Folder of the pod's logs, made if missing: `/var/log/pods/<namespace>_<name>_<uid>`.
+    /// The pod's log directory, created if missing: `/var/log/pods/<namespace>_<name>_<uid>`.
     pub log_dir: String,
-    /// When logs are rotated.
     pub log_limits: LogLimits,
-    /// All containers have one process namespace. Not with `host_pid`.
+    /// All containers share a PID namespace. Incompatible with `host_pid`.
     pub shared_pid: bool,
-    /// Gives the pod a user namespace: its users and groups from 0 on are [`POD_IDS`] of the node's from this one on, which no other
-    /// pod has. Files keep their owners as the pod sees them. Not with any namespace of the node.
+    /// Gives the pod a user namespace that maps IDs from 0 to an exclusive range of [`POD_IDS`] host IDs starting here. File owners stay
+    /// the same as seen from the pod. Incompatible with host namespaces.
     pub first_host_id: Option<u32>,
-    /// Folder in which all shims keep compiled system call filters, made if missing. It must not outlive the boot: another version
-    /// has other filters. Empty means the pod's own folder.
+    /// The shared cache of compiled seccomp filters, created if missing. It must not outlive the boot, because filters differ between
+    /// versions. If empty, the pod's directory.
     pub filter_dir: String,
 }
 
-/// How many users, and groups, a pod with a user namespace has: all that 16 bits can name, up to `nobody`.
+/// The number of user and group IDs in a pod's user namespace: the 16-bit range, which includes `nobody`.
 pub const POD_IDS: u32 = 1 << 16;
 
-/// When a container's log is rotated, and how many files are kept.
+/// Container log rotation settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// A file that would grow past this is renamed to `<name>.1` (older ones to `.2`, …) and begun anew.
+    /// The size at which a file is rotated to `<name>.1`, and older ones to `.2` and so on.
     pub file_bytes: u64,
     /// Files kept per container attempt, the current one included; at least 1.
     pub files: u32,
@@ -63,43 +62,40 @@ impl Default for LogLimits {
     }
 }
 
-/// One container of the pod, complete: image, pod spec and node defaults are merged already.
+/// A container's complete configuration, merged from the image, the pod spec and the node's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerConfig {
     /// Unique in the pod over its whole life; letters, digits, `-`, `_` and `.`, at most 64 bytes.
     pub id: String,
     /// The container's name in the pod spec.
     pub name: String,
-    /// How often this container was started before.
+    /// The restart count.
     pub attempt: u32,
-    /// Program and arguments; the program is looked up in the container's `PATH`. Never empty.
+    /// The command and its arguments. The command is looked up in the container's `PATH`. Never empty.
     pub args: Vec<String>,
     /// Environment in order. `PATH`, `HOME`, `HOSTNAME` and (with a terminal) `TERM` are added where missing.
     pub env: Vec<(String, String)>,
-    /// Working directory, made if missing. Empty means `/`.
+    /// The working directory, created if missing. Empty means `/`.
     pub working_dir: String,
-    /// Who it runs as.
     pub run_as: RunAs,
     /// The image's unpacked layers, top first. At least one.
     pub layers: Vec<String>,
-    /// Empty folder for what the container writes; same filesystem as `work_dir`. Never used by two attempts.
+    /// The empty overlayfs upper directory, on the same file system as `work_dir`. Never shared between attempts.
     pub upper_dir: String,
-    /// Empty folder that overlayfs works in.
+    /// The empty overlayfs work directory.
     pub work_dir: String,
-    /// Mounts in order, each destination made if missing. `/proc`, `/dev`, `/dev/shm`, `/sys` and the like need not be named.
+    /// The mounts, in order. Missing destinations are created. Standard mounts such as `/proc`, `/dev`, `/dev/shm` and `/sys` are implicit.
     pub mounts: Vec<Mount>,
-    /// What it may do.
     pub security: Security,
-    /// What it may use.
     pub resources: Resources,
     /// Terminal and standard input.
     pub stdio: Stdio,
     /// Log file relative to [`PodConfig::log_dir`]: `<container>/<attempt>.log`.
     pub log_path: String,
-    /// The id of a container of the pod whose process namespace this one joins, and with which it ends. That one must run
-    /// ([`crate::FailureKind::NotFound`], [`crate::FailureKind::WrongState`]). Not looked at where all containers see each other anyway.
+    /// The ID of a running container whose PID namespace this one joins, and with which it exits. Otherwise creation fails with
+    /// [`crate::FailureKind::NotFound`] or [`crate::FailureKind::WrongState`]. Ignored if all containers already share a PID namespace.
     pub pid_namespace_of: Option<String>,
-    /// Block devices that it may use. Not in a pod with users of its own.
+    /// The container's block devices. Not supported with a user namespace.
     pub devices: Vec<Device>,
     /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's content.
     pub anonymous_volumes: Vec<String>,
@@ -112,14 +108,13 @@ pub struct ContainerConfig {
 pub struct Device {
     /// Absolute path on the node.
     pub source: String,
-    /// Absolute path in the container. Below `/dev` a node is made there that belongs to the container's user; elsewhere, one of
-    /// the container's mounts has to bring it.
+    /// The absolute path in the container. Below `/dev`, a node owned by the container's user is created. Elsewhere a mount must provide
+    /// the node.
     pub destination: String,
-    /// It may not be written.
     pub read_only: bool,
 }
 
-/// Who a container's first process runs as.
+/// The user and groups of a container's init process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunAs {
     /// The image's user: empty, `uid`, `uid:gid`, or names that are looked up in the container's `/etc/passwd` and `/etc/group`.
@@ -139,18 +134,17 @@ pub struct RunAs {
 /// A bind mount from the node into the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute path on the node; a folder or a file, which must exist.
+    /// The absolute path of an existing file or directory on the node.
     pub source: String,
-    /// What of the source is mounted, relative to it; all of it if empty. The shim looks it up, never leaves the source on the way,
-    /// whatever containers do in it meanwhile, and makes folders that are missing.
+    /// The `subPath` within the source, or empty. The shim creates missing directories, and resolution cannot escape the source even if
+    /// containers change it concurrently.
     pub sub_path: String,
     /// Absolute path in the container. Symbolic links of the image are followed inside the container only.
     pub destination: String,
     /// Mount read-only.
     pub read_only: bool,
-    /// Who sees mounts made later on the other side.
     pub propagation: Propagation,
-    /// If there are any, these unpacked layers of an image, top first, stand in for the source. Nobody can write to them.
+    /// For an image volume, the unpacked layers, top first, which replace the source. They are read-only.
     pub layers: Vec<String>,
     /// The volume's name in the pod spec, for error messages. Empty for files that the node provides.
     pub volume: String,
@@ -160,19 +154,19 @@ pub struct Mount {
     pub allow_mount_points: bool,
 }
 
-/// Who sees mounts made later below a bind mount.
+/// The `mountPropagation` of a bind mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Propagation {
-    /// Nobody (`None` in the API).
+    /// No propagation (`None` in the API).
     #[default]
     Private,
-    /// The container sees the node's.
+    /// The node's mounts propagate to the container.
     HostToContainer,
-    /// Both see each other's. Needs [`PodConfig::host_mounts`] and a privileged container.
+    /// Mounts propagate both ways. Needs [`PodConfig::host_mounts`] and a privileged container.
     Bidirectional,
 }
 
-/// What a container may do.
+/// A container's security context.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Security {
     /// All capabilities and devices, nothing masked, no system call filter.
@@ -181,7 +175,7 @@ pub struct Security {
     pub capabilities: Capabilities,
     /// Mount the container's root read-only.
     pub read_only_root: bool,
-    /// Set-user-id programs gain nothing (`allowPrivilegeEscalation: false`).
+    /// Sets `no_new_privs` (`allowPrivilegeEscalation: false`).
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: Seccomp,
@@ -193,13 +187,11 @@ pub struct Security {
 /// `ALL` is applied before single names, and at each step a drop wins over an addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// Added.
     pub add: Vec<String>,
-    /// Taken away.
     pub drop: Vec<String>,
 }
 
-/// The system call filter of a container.
+/// A container's seccomp profile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
     /// The shim's allow-list.
@@ -209,8 +201,8 @@ pub enum Seccomp {
     Unconfined,
 }
 
-/// Limits and shares of a container or a whole pod. `None` sets nothing; a value that the kernel has no controller for fails
-/// the request.
+/// The cgroup settings of a container or pod. `None` sets nothing. A value without its controller fails the request, except on native
+/// machines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     /// `cpu.weight`, 1 to 10,000; see [`cpu_weight`].
@@ -221,21 +213,21 @@ pub struct Resources {
     pub memory_max_bytes: Option<u64>,
     /// `pids.max`.
     pub pids_max: Option<u64>,
-    /// The first process's `oom_score_adj`, -1000 to 1000. Of a pod, the shim's own.
+    /// The init process's `oom_score_adj`, -1000 to 1000. For a pod, the shim's.
     pub oom_score_adj: Option<i32>,
 }
 
-/// How much processor time a group gets in each period.
+/// A CFS bandwidth quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuQuota {
-    /// Processor time per period, in microseconds.
+    /// CPU time per period, in microseconds.
     pub quota_us: u64,
     /// The period, in microseconds.
     pub period_us: u64,
 }
 
-/// `cpu.weight` for a CPU request in thousandths of a core: the request as cgroup v1 shares (1024 per core, at least 2),
-/// then mapped linearly from 2–262,144 to 1–10,000 as the field does, so that two pods keep the ratio of their requests.
+/// Converts a CPU request to `cpu.weight` by the conventional formula: to cgroup v1 shares (1024 per core, at least 2), then linearly from
+/// 2–262,144 to 1–10,000, so that pods keep the ratio of their requests.
 #[must_use]
 #[allow(clippy::arithmetic_side_effects, reason = "`shares` is clamped")]
 pub fn cpu_weight(request_millicores: u64) -> u64 {
@@ -243,8 +235,7 @@ pub fn cpu_weight(request_millicores: u64) -> u64 {
     1 + (shares - 2) * 9_999 / 262_142
 }
 
-/// `cpu.max` for a CPU limit in thousandths of a core. The period is the kernel's own 100 ms; the quota is at least 1 ms,
-/// the smallest that the kernel takes.
+/// Converts a CPU limit to `cpu.max`, with the kernel's default period of 100 ms and its minimum quota of 1 ms.
 #[must_use]
 pub fn cpu_quota(limit_millicores: u64) -> CpuQuota {
     const PERIOD_US: u64 = 100_000;
@@ -257,7 +248,7 @@ pub fn cpu_quota(limit_millicores: u64) -> CpuQuota {
 /// A container's terminal and standard input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stdio {
-    /// Give it a terminal; its output is logged as `stdout`.
+    /// Allocates a terminal, whose output is logged as `stdout`.
     pub terminal: bool,
     /// Keep standard input open for [`crate::Request::Attach`]; otherwise it reads end-of-file.
     pub stdin: bool,
@@ -268,9 +259,7 @@ pub struct Stdio {
 /// A terminal's size in characters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
-    /// Columns.
     pub columns: u16,
-    /// Rows.
     pub rows: u16,
 }
 
@@ -278,11 +267,11 @@ pub struct TerminalSize {
 /// and environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecConfig {
-    /// The container.
+    /// The container's ID.
     pub container: String,
-    /// Program and arguments. Never empty.
+    /// The command and its arguments. Never empty.
     pub args: Vec<String>,
-    /// Give it a terminal of this size, whose master side comes back with [`crate::Reply::ExecStarted`]. Without one the request
-    /// carries three descriptors: standard input, output and error.
+    /// Allocates a terminal of this size, whose master side is returned with [`crate::Reply::ExecStarted`]. Otherwise the request carries
+    /// descriptors for standard input, output and error.
     pub terminal: Option<TerminalSize>,
 }

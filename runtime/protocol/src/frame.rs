@@ -1,5 +1,5 @@
-//! Frames on a stream socket: length (u32, little endian), version (u16, little endian), postcard. The length counts what comes
-//! after it. Descriptors ride on a frame's first byte.
+//! Framing of the shim protocol: length (u32), version (u16), both little endian, then a postcard message. The length excludes itself. File
+//! descriptors are sent with a frame's first byte.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -16,23 +16,21 @@ use thiserror::Error;
 /// The protocol's version. Agent and shim always come from one image, since an upgrade reboots.
 pub const VERSION: u16 = 2;
 
-/// A frame's length is at most this. A container's environment may carry a whole ConfigMap (1 MiB) several times over.
+/// The maximum frame length. A container's environment may contain several ConfigMaps of 1 MiB.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
-/// Descriptors on one frame, at most: standard input, output and error.
+/// The maximum descriptors per frame: standard input, output and error.
 pub const FRAME_FDS_MAX: usize = 3;
 
-/// Why a frame could not be made or understood.
+/// An encoding or decoding error.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    /// The other side speaks another version.
     #[error("the other side speaks version {0} of the shim protocol, this one speaks {VERSION}")]
     Version(u16),
     /// Longer than [`FRAME_BYTES_MAX`], or shorter than a version.
-    #[error("a frame of {0} bytes is not possible")]
+    #[error("invalid frame length {0}")]
     Length(usize),
-    /// Not a message of this protocol.
-    #[error("a frame does not hold a message")]
+    #[error("invalid message in a frame")]
     Message(#[source] postcard::Error),
 }
 
@@ -54,7 +52,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, FrameError> {
     Ok(bytes)
 }
 
-/// Finds frames in what arrives, in whatever pieces it arrives.
+/// An incremental frame decoder.
 #[derive(Debug, Default)]
 pub struct Decoder {
     bytes: Vec<u8>,
@@ -92,7 +90,7 @@ impl Decoder {
         let message = postcard::from_bytes(body).map_err(FrameError::Message)?;
         self.bytes.drain(..4 + length);
         if self.bytes.is_empty() && self.bytes.capacity() > 64 << 10 {
-            // One big frame should not stay in a small program's memory for ever.
+            // Release the memory of a large frame, to keep the shim small.
             self.bytes = Vec::new();
         }
         Ok(Some(message))
@@ -103,11 +101,7 @@ impl Decoder {
         self.fds.pop_front()
     }
 
-    /// Receives once from `socket` (blocking or not, as the socket is). `Ok(0)` is end-of-stream.
-    ///
-    /// # Errors
-    ///
-    /// The socket's, `WouldBlock` among them.
+    /// Reads once from `socket`. `Ok(0)` is end-of-stream. A non-blocking socket may return `WouldBlock`.
     pub fn receive(&mut self, socket: impl AsFd) -> io::Result<usize> {
         let mut buffer = [0; 8192];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FRAME_FDS_MAX))];
@@ -134,12 +128,8 @@ impl Decoder {
     }
 }
 
-/// Sends the beginning of `bytes` with `fds` (at most [`FRAME_FDS_MAX`]) and returns how much went out; the rest follows without
-/// descriptors.
-///
-/// # Errors
-///
-/// The socket's, `WouldBlock` among them: nothing went out then.
+/// Sends a prefix of `bytes` with at most [`FRAME_FDS_MAX`] descriptors, and returns its length. Send the rest without descriptors. On
+/// error, including `WouldBlock`, nothing was sent.
 pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FRAME_FDS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
@@ -165,7 +155,7 @@ mod tests {
     use crate::{Reply, Request};
 
     #[test]
-    fn other_version_is_refused_by_number() {
+    fn version_mismatch_reports_the_version() {
         let mut bytes = encode(&Request::Status).unwrap();
         bytes[4] = 9;
         let mut decoder = Decoder::default();
@@ -174,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_length_is_refused_before_it_is_waited_for() {
+    fn invalid_length_is_rejected_without_waiting() {
         let mut decoder = Decoder::default();
         decoder.push(&u32::MAX.to_le_bytes());
         assert!(matches!(decoder.next_message::<Request>(), Err(FrameError::Length(_))));

@@ -1,38 +1,31 @@
-//! What the node's agent and a pod's shim say to each other, and the few files that both of them read.
+//! The protocol between the node's agent and a pod's shim, and the files that they share. It takes the place of the CRI.
 //!
-//! One shim serves one pod. The agent writes [`PodConfig`] to [`paths::pod_config`], runs `shim --dir <dir>` and waits for
-//! that command to exit: status 0 means that the shim now runs on its own (a child of PID 1, in its own session) and
-//! that [`paths::socket`] accepts connections; any other status comes with the reason on stderr.
+//! Each pod has one shim. The agent writes [`PodConfig`] to [`paths::pod_config`], runs `shim --dir <dir>` and waits for it to exit. Status
+//! 0 means that the shim has daemonized (a child of PID 1, in its own session) and that [`paths::socket`] accepts connections. Otherwise
+//! stderr has the reason.
 //!
-//! A connection carries frames ([`frame`]): a [`Request`] is answered by exactly one [`Reply`], in order. Two requests
-//! change what a connection is for, and nothing else may be sent on it afterwards:
+//! A connection carries frames ([`frame`]). Each [`Request`] gets one [`Reply`], in order. Two requests take over the connection, and
+//! nothing may be sent after them:
 //!
-//! - [`Request::Subscribe`] answers with [`Reply::Status`], then one [`Reply::Event`] per change for as long as the
-//!   connection lives. The status and the events have no gap between them, so a restarted agent misses nothing.
-//! - [`Request::Exec`] answers with [`Reply::ExecStarted`], then [`Reply::ExecExited`] when the process has ended. Closing
-//!   the connection before that kills the process.
+//! - [`Request::Subscribe`] returns [`Reply::Status`], then one [`Reply::Event`] per change. There is no gap between them, so a restarted
+//!   agent misses nothing.
+//! - [`Request::Exec`] returns [`Reply::ExecStarted`], then [`Reply::ExecExited`]. Closing the connection earlier kills the process.
 //!
-//! # Files and groups
+//! # Files and cgroups
 //!
-//! ```text
-//! <dir>/pod.bin                     PodConfig, written by the agent before it starts the shim
-//! <dir>/shim.sock, shim.pid         made by the shim; <dir>/shim.log holds what it has to complain about
-//! <dir>/containers/<id>/exit        ExitRecord, on disk before any client hears of it; outlives the shim
-//! /sys/fs/cgroup<cgroup>/           the pod's control group (PodConfig::cgroup), made by the shim
-//!     shim/                         the shim's own process
-//!     <container id>/               one per container
-//! ```
+//! - `<dir>/pod.bin`: the `PodConfig`.
+//! - `<dir>/shim.sock`, `shim.pid` and `shim.log`: the shim's socket, PID and error log.
+//! - `<dir>/containers/<id>/exit`: the `ExitRecord`. It is written before clients are notified, and outlives the shim.
+//! - `/sys/fs/cgroup<cgroup>/`: the pod's cgroup, which the shim creates, with the children `shim` and one per container ID.
 //!
-//! If the shim dies, its containers run on without a parent that would record their end: the agent, seeing end-of-file
-//! on its subscription or finding nobody at the socket, writes `1` to `cgroup.kill` of the pod's group, which takes every
-//! process of the pod and any shim that is left. Containers without an exit record then count as killed (137).
-//! Mounts need no cleaning: they live in the shim's mount namespace and go with its last process.
+//! If the shim dies, nothing records the exits of its containers. The agent detects this from end-of-file or a failed connection, and
+//! writes to the pod's `cgroup.kill`. Containers without an exit record then count as killed (137). Mounts disappear with the shim's mount
+//! namespace.
 //!
 //! # Blocking and async callers
 //!
-//! [`client::Client`] blocks. An async caller has two ways: run it on a blocking thread (right for exec, which passes
-//! file descriptors), or put [`frame::encode`] and [`frame::Decoder`] on its own non-blocking socket (right for
-//! subscriptions, which live long and never carry descriptors).
+//! [`client::Client`] blocks. Async callers can run it on a blocking thread, which suits exec with its file descriptors. For long-lived
+//! subscriptions, which carry none, they can use [`frame::encode`] and [`frame::Decoder`] on a non-blocking socket.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,4 +1,4 @@
-//! Where the files of a pod's folder are.
+//! Paths of the files in a pod's directory.
 
 use std::path::{Path, PathBuf};
 
@@ -14,20 +14,19 @@ pub fn socket(dir: &Path) -> PathBuf {
     dir.join("shim.sock")
 }
 
-/// The shim's process id in decimal, written before the socket accepts connections. The id alone proves nothing once the shim is
-/// gone: ask the socket.
+/// The shim's PID in decimal, written before the socket accepts connections. PIDs are reused, so check liveness through the socket.
 #[must_use]
 pub fn pid_file(dir: &Path) -> PathBuf {
     dir.join("shim.pid")
 }
 
-/// What the shim complained about.
+/// The shim's error log.
 #[must_use]
 pub fn shim_log(dir: &Path) -> PathBuf {
     dir.join("shim.log")
 }
 
-/// One container's folder.
+/// A container's directory.
 #[must_use]
 pub fn container(dir: &Path, id: &str) -> PathBuf {
     dir.join("containers").join(id)

@@ -1,4 +1,4 @@
-//! Files that one program writes and another reads: replaced in one step, and found whole or not at all.
+//! Record files that the agent and the shim share. They are replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -10,33 +10,23 @@ use thiserror::Error;
 /// The prefix of every record file. Records outlive upgrades and rollbacks, so it is independent of [`crate::frame::VERSION`].
 const VERSION: u16 = 1;
 
-/// Why a record could not be read or written.
 #[derive(Debug, Error)]
 pub enum RecordError {
-    /// The disk refused.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The file does not hold what it should.
+    /// The file is corrupt or has another version.
     #[error("{} is damaged or of another version", path.display())]
     Damaged {
-        /// Which file.
         path: PathBuf,
     },
 }
 
-/// Writes a record durably: afterwards `path` holds all of it, whatever happens to the machine; before, the old content.
-///
-/// # Errors
-///
-/// [`RecordError::Io`] names the step that failed.
+/// Writes a record atomically and durably.
 pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RecordError> {
     let io = |action, path: &Path| {
         let path = path.to_owned();
@@ -102,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_record_is_damaged_not_invented() {
+    fn truncated_record_is_reported_as_damaged() {
         let folder = folder("cut");
         let path = folder.join("exit");
         fs::write(&path, [1]).unwrap();

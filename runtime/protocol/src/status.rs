@@ -1,99 +1,88 @@
-//! Requests, replies and events.
+//! Requests, replies and events of the shim protocol.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{ContainerConfig, ExecConfig, TerminalSize};
 
-/// What a client may ask of a shim.
+/// A request to a shim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// How is the pod? Answered by [`Reply::Status`].
+    /// Get the pod's status. Answered by [`Reply::Status`].
     Status,
     /// As `Status`, and every later change as a [`Reply::Event`].
     Subscribe,
-    /// Make a container, its first process waiting for `Start`. Answered by [`Reply::Created`].
+    /// Create a container, whose init process waits for `Start`. Answered by [`Reply::Created`].
     Create(Box<ContainerConfig>),
-    /// Let a created container run. Answered by [`Reply::Done`].
+    /// Start a created container. Answered by [`Reply::Done`].
     Start {
-        /// The container.
         id: String,
     },
-    /// Signal a container's first process. Answered by [`Reply::Done`], also if it has ended meanwhile.
+    /// Signal a container's init process. Answered by [`Reply::Done`], even if it has exited.
     Signal {
-        /// The container.
         id: String,
         /// The signal's number.
         signal: i32,
         /// Kill every process of the container instead; `signal` must then be 9.
         all: bool,
     },
-    /// Forget a container that was never started or has ended: its mounts, control group and files, the exit record and
-    /// the log excepted. Answered by [`Reply::Done`], also if it is not known.
+    /// Remove the mounts, cgroup and files of an unstarted or exited container, except its exit record and log. Answered by
+    /// [`Reply::Done`], even for an unknown container.
     Remove {
-        /// The container.
         id: String,
     },
     /// Run a process in a running container. Answered by [`Reply::ExecStarted`], later [`Reply::ExecExited`].
     Exec(ExecConfig),
     /// Set the size of a container's terminal. Answered by [`Reply::Done`].
     Resize {
-        /// The container.
         id: String,
-        /// The new size.
         size: TerminalSize,
     },
-    /// Kill every process of every container at once. Answered by [`Reply::Done`] as soon as the kernel was told; the exits come
-    /// as events.
+    /// Kill all containers. Answered by [`Reply::Done`] once the signals are sent; the exits follow as events.
     StopPod,
-    /// End the shim. Refused ([`FailureKind::WrongState`]) while a container runs. Answered by [`Reply::Done`].
+    /// Exit the shim. Rejected with [`FailureKind::WrongState`] while a container runs. Answered by [`Reply::Done`].
     Shutdown,
-    /// Copy a container's output from now on, and feed its standard input. The request carries three descriptors (any of them may
-    /// be `/dev/null`): read from as the container's standard input, written to as its output and error. They are made
-    /// non-blocking. The container's output waits for a reader that does not keep up; one that takes nothing for minutes is let go.
-    /// Answered by [`Reply::Done`]; the attachment ends with the connection or the container.
+    /// Attach to a container. The request carries descriptors for standard input, output and error, which may be `/dev/null` and are made
+    /// non-blocking. A slow reader blocks the container's output, and is detached after reading nothing for minutes. Answered by
+    /// [`Reply::Done`]; the attachment ends with the connection or the container.
     Attach {
-        /// The container.
         id: String,
     },
 }
 
-/// What a shim answers.
+/// A shim's reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done, nothing to tell.
+    /// Success, with no data.
     Done,
-    /// The pod as it is now.
     Status(PodStatus),
-    /// A container was made.
+    /// The container was created.
     Created {
-        /// Its first process, as the node sees it.
+        /// The PID of its init process, in the node's namespace.
         pid: i32,
     },
-    /// A process runs in a container. With a terminal, the reply carries its master side.
+    /// The exec'd process has started. With a terminal, the reply carries the master side.
     ExecStarted {
-        /// The process, as the node sees it.
+        /// The PID in the node's namespace.
         pid: i32,
     },
     /// A process started by `Exec` has ended.
     ExecExited(ExecExit),
-    /// Something changed.
     Event(Event),
-    /// The request was not carried out.
     Failed(Failure),
 }
 
-/// A pod as its shim sees it.
+/// The status of a pod, as its shim reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodStatus {
-    /// The pod's uid, to notice a folder that belongs to someone else.
+    /// The pod's UID, to detect a directory that belongs to another pod.
     pub uid: String,
-    /// The shim's process. `/proc/<pid>/ns/net` is the pod's network.
+    /// The shim's PID. `/proc/<pid>/ns/net` is the pod's network namespace.
     pub pid: i32,
-    /// Its containers in the order of their creation, ended ones too until they are removed.
+    /// The containers in creation order, including exited ones until they are removed.
     pub containers: Vec<ContainerStatus>,
 }
 
-/// One container as its shim sees it.
+/// The status of a container, as its shim reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerStatus {
     /// [`ContainerConfig::id`].
@@ -102,13 +91,11 @@ pub struct ContainerStatus {
     pub name: String,
     /// [`ContainerConfig::attempt`].
     pub attempt: u32,
-    /// Where it is in its life.
     pub state: ContainerState,
-    /// When it was made.
     pub created_at: WallTime,
     /// Bytes of output that could not be logged, for instance because the disk was full.
     pub log_bytes_lost: u64,
-    /// The user that its first process was started as.
+    /// The user that the init process was started as.
     pub user: User,
 }
 
@@ -123,86 +110,80 @@ pub struct User {
     pub groups: Vec<u32>,
 }
 
-/// Where a container is in its life; it only moves forward.
+/// A container's lifecycle state, which only moves forward.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerState {
-    /// Made; its first process waits for `Start`.
+    /// The init process is waiting for `Start`.
     Created {
-        /// The first process.
         pid: i32,
     },
-    /// Its program runs.
     Running {
-        /// The first process.
         pid: i32,
-        /// When it was started.
         started_at: WallTime,
     },
-    /// Every process of it has ended, its output is logged, and the record is on disk.
+    /// All processes have exited, the output is logged, and the exit record is on disk.
     Exited(ExitRecord),
 }
 
-/// How a container ended. Also the content of [`crate::paths::exit_record`].
+/// A container's exit status, as stored in [`crate::paths::exit_record`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
     /// The exit code; 128 + the signal's number if a signal ended it.
     pub code: i32,
-    /// The signal that ended it.
+    /// The terminating signal.
     pub signal: Option<i32>,
-    /// The kernel killed it for memory: its group's `oom_kill` counter rose and its first process died of SIGKILL.
+    /// The cgroup's `oom_kill` counter rose and the init process died of SIGKILL.
     pub oom_killed: bool,
-    /// When it was started; `None` if it never was.
+    /// `None` if the container never started.
     pub started_at: Option<WallTime>,
-    /// When its first process ended.
+    /// The exit time of the init process.
     pub finished_at: WallTime,
 }
 
-/// How a process started by `Exec` ended.
+/// The exit status of an exec'd process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecExit {
     /// The exit code; 128 + the signal's number if a signal ended it.
     pub code: i32,
-    /// The signal that ended it.
+    /// The terminating signal.
     pub signal: Option<i32>,
 }
 
 /// A change in a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// This container is now like this: created, started or ended.
+    /// A container was created, started or exited.
     Changed(ContainerStatus),
-    /// This container is forgotten.
+    /// A container was removed.
     Removed {
-        /// The container.
         id: String,
     },
 }
 
-/// Why a request was not carried out.
+/// A failed request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What to do about it.
     pub kind: FailureKind,
-    /// For people; one line.
+    /// A one-line message for users.
     pub message: String,
 }
 
-/// Sorts failures by what the agent does next.
+/// The class of a failure, which determines the agent's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureKind {
     /// No such container.
     NotFound,
     /// The container exists already.
     AlreadyExists,
-    /// Not possible in the state that the container is in.
+    /// The container's state does not allow the request.
     WrongState,
     /// The configuration can never work (a bad user, capability, path or value): `CreateContainerConfigError`.
     InvalidConfig,
     /// `runAsNonRoot` is set and the user is 0: `CreateContainerConfigError`.
     WouldRunAsRoot,
-    /// The program is not in the image or cannot be executed: `RunContainerError`, and for exec exit code 126 or 127.
+    /// The command is missing or not executable: `RunContainerError`, or exit code 126 or 127 for exec.
     CannotExecute,
-    /// The kernel or the disk refused; trying again may help: `CreateContainerError`.
+    /// A system error that may be transient: `CreateContainerError`.
     System,
 }
 

@@ -1,10 +1,10 @@
-//! How long a shim takes for a container, a new pod and an exec, in turns with crun: `start_times <shim> [rounds]`. Prints milliseconds
-//! as JSON, for `make bench`. Needs root, crun and a static busybox.
+//! Benchmark of container start, pod start and exec against crun: `start_times <shim> [rounds]`. Prints milliseconds as JSON for `make
+//! bench`. Needs root, crun and a static busybox.
 //!
-//! Each runs `true`, from the first request until it has ended and is removed. crun gets the specification that the shim wrote, and has less
-//! to do: its root is a plain folder, and it has no filter of system calls and no log. Files are in memory.
+//! Each sample runs `true`, from the first request until removal. crun uses the shim's OCI spec but does less: it has a plain root
+//! directory, no seccomp filter and no log. Files are on tmpfs.
 //!
-//! Control groups are mounted with `favordynmods`, as PID 1 mounts them. That holds for the whole machine, until this program ends.
+//! cgroup2 is mounted with `favordynmods`, as PID 1 does. This affects the whole host until the benchmark exits.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -28,7 +28,7 @@ const IMAGE: &str = "/run/image";
 const GROUP: &str = "/podium-start-times";
 const TRUE: [&str; 2] = ["/busybox", "true"];
 const STAY: [&str; 3] = ["/busybox", "sleep", "600"];
-/// Between two measurements: the kernel cleans up after one, and is quicker at some things right after it has done them.
+/// The pause between samples, so that the kernel's cleanup and warm state do not affect the next one.
 const REST: Duration = Duration::from_millis(50);
 const NONE: Option<&str> = None;
 
@@ -92,7 +92,7 @@ fn measure(shim: &Path, rounds: u32) -> Result<BTreeMap<&'static str, Vec<f64>>>
 }
 
 fn succeeded(code: i32) -> Result {
-    if code == 0 { Ok(()) } else { Err(format!("a program has ended with {code}").into()) }
+    if code == 0 { Ok(()) } else { Err(format!("a command exited with code {code}").into()) }
 }
 
 fn call(command: &mut Command) -> Result {
@@ -157,7 +157,7 @@ fn exec(pod: &Path) -> Result {
     succeeded(exec.wait()?.code)
 }
 
-/// A folder for crun, with the shim's specification and more namespaces.
+/// Creates an OCI bundle for crun from the shim's spec, with additional namespaces.
 fn bundle(spec: &Value, name: &str, args: &[&str], namespaces: &[&str]) -> Result<String> {
     let mut spec = spec.clone();
     // Debian's crun knows no later version.

@@ -1,4 +1,4 @@
-//! A client that watches a container's output and types into it.
+//! Container attach (`kubectl attach`): buffered copying of standard input and output.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,8 +10,8 @@ use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use crate::log::Stream;
 use crate::poll::{Poll, Source};
 
-/// A client that takes nothing for so long is let go: it holds up the container. As long as the API waits for those who read with a
-/// pager.
+/// A client that reads nothing for this long is detached, because it blocks the container. It matches the API server's timeout, which
+/// allows for pagers.
 const PATIENCE: Duration = Duration::from_secs(5 * 60);
 
 /// An attached client's own descriptors.
@@ -19,14 +19,14 @@ const PATIENCE: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct Attachment {
     /// The client's number.
     pub(crate) client: u64,
-    /// Read from for the container; `None` after its end.
+    /// The source of the container's input; `None` after end-of-file.
     pub(crate) stdin: Option<(u64, OwnedFd)>,
     stdout: OutputSink,
     stderr: OutputSink,
 }
 
 impl Attachment {
-    /// `stdin` is watched already under the given number.
+    /// `stdin` must already be in the poll set under the given number.
     pub(crate) fn new(
         client: u64,
         stdin: Option<(u64, OwnedFd)>,
@@ -53,12 +53,12 @@ impl Attachment {
         to.flush();
     }
 
-    /// Gives the client what waits for it, as far as it takes it now.
+    /// Writes as much buffered output as the client accepts.
     pub(crate) fn flush(&mut self) {
         self.outlets().into_iter().for_each(OutputSink::flush);
     }
 
-    /// Has the poll set tell when a client that is late can take more. True if it is late.
+    /// Polls for writability while output is buffered. Returns whether any is.
     pub(crate) fn watch(&mut self, poll: &mut Poll) -> bool {
         let client = self.client;
         let mut late = false;
@@ -66,7 +66,7 @@ impl Attachment {
             late |= !outlet.waiting.is_empty();
             match (outlet.waiting.is_empty(), outlet.number) {
                 (false, None) => {
-                    // Refused only for what can always be written.
+                    // This fails only for files that are always writable.
                     outlet.number =
                         poll.add(&outlet.fd, Source::Outlet(client), EventFlags::OUT).ok();
                 }
@@ -77,24 +77,24 @@ impl Attachment {
         late
     }
 
-    /// Whether the client has been late for too long.
+    /// Whether the client has exceeded the read timeout.
     pub(crate) fn is_stuck(&self) -> bool {
         [&self.stdout, &self.stderr]
             .iter()
             .any(|outlet| !outlet.waiting.is_empty() && outlet.taken_at.elapsed() > PATIENCE)
     }
 
-    /// The container has ended, and the shim may end before a late client has read: what it has not taken yet stays in its pipes.
+    /// Moves buffered output into the client's pipes after the container has exited, because the shim may exit before the client reads.
     pub(crate) fn leave_rest(&mut self) {
         for outlet in self.outlets().into_iter().filter(|outlet| !outlet.waiting.is_empty()) {
             let size = fcntl_getpipe_size(&outlet.fd).unwrap_or(0) + outlet.waiting.len();
-            // Twice, as pages in it need not be full. What no pipe takes is lost to the client, not to the log.
+            // Double the size, because pipe pages need not be full. Output that does not fit is still in the log.
             let _ = fcntl_setpipe_size(&outlet.fd, 2 * size);
             outlet.flush();
         }
     }
 
-    /// Takes it out of the poll set.
+    /// Removes the attachment from the poll set.
     pub(crate) fn part(mut self, poll: &mut Poll) {
         if let Some((at, stdin)) = self.stdin.take() {
             poll.remove(&stdin, at);
@@ -103,14 +103,14 @@ impl Attachment {
     }
 }
 
-/// Where a client reads an output, and what it has not taken yet.
+/// One output stream to a client, with its buffer.
 #[derive(Debug)]
 struct OutputSink {
     fd: OwnedFd,
     waiting: Vec<u8>,
-    /// Its number in the poll set, while something waits.
+    /// The number in the poll set, while output is buffered.
     number: Option<u64>,
-    /// When it took something last, or began to be late.
+    /// The time of the last progress, or of the start of buffering.
     taken_at: Instant,
 }
 
@@ -129,7 +129,7 @@ impl OutputSink {
                 }
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => break,
-                // Nobody reads any more.
+                // The reader has closed.
                 Err(_) => written = self.waiting.len(),
             }
         }
@@ -143,10 +143,10 @@ impl OutputSink {
     }
 }
 
-/// A container's standard input, and what it has not taken yet.
+/// A container's standard input, with its buffer.
 #[derive(Debug)]
 pub(crate) struct Input {
-    /// Its number in the poll set.
+    /// The number in the poll set.
     pub(crate) number: u64,
     pub(crate) fd: OwnedFd,
     pending: Vec<u8>,
@@ -167,7 +167,7 @@ impl Input {
         self.pending.is_empty()
     }
 
-    /// Writes what the container takes now. An error means that nobody reads any more.
+    /// Writes as much as the container accepts. An error means that the container has closed its input.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while !self.pending.is_empty() {
             match rustix::io::write(&self.fd, &self.pending) {

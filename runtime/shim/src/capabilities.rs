@@ -1,11 +1,11 @@
-//! Which capabilities a container gets.
+//! Computation of a container's Linux capabilities.
 
 use std::collections::BTreeSet;
 
 use podium_shim_protocol::Capabilities;
 use thiserror::Error;
 
-/// What a container has unless told otherwise: containerd's set, which images are made for.
+/// The default capabilities: containerd's set, which images expect.
 const DEFAULT: [&str; 14] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -68,13 +68,12 @@ const ALL: [&str; 41] = [
     "WAKE_ALARM",
 ];
 
-/// A name that is no capability.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{0:?} is not a capability")]
 pub(crate) struct UnknownCapability(String);
 
-/// A container's capabilities, without the `CAP_` prefix. `held` tells what the shim itself has: what it lacks it cannot give, and a
-/// privileged container simply goes without.
+/// A container's capabilities, without the `CAP_` prefix. Capabilities for which `held` is false are omitted, even for privileged
+/// containers.
 pub(crate) fn decide(
     privileged: bool,
     changes: &Capabilities,
@@ -110,7 +109,7 @@ fn matching(name: &str) -> Result<Vec<&'static str>, UnknownCapability> {
     }
 }
 
-/// What this process may hand on: the bounding set, by number as in `linux/capability.h`.
+/// A predicate for the capabilities in this process's bounding set.
 pub(crate) fn held_by_shim() -> impl Fn(&str) -> bool {
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = text
@@ -121,7 +120,7 @@ pub(crate) fn held_by_shim() -> impl Fn(&str) -> bool {
     move |name| number(name).is_none_or(|number| bounding >> number & 1 == 1)
 }
 
-/// A capability's number.
+/// A capability's number in `linux/capability.h`.
 fn number(name: &str) -> Option<u32> {
     const NUMBERED: [&str; 41] = [
         "CHOWN",
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn default_set_is_containerd_s_fourteen_and_names_are_read_leniently() {
+    fn default_set_matches_containerd_and_names_are_lenient() {
         let set = decide(false, &changes(&["cap_sys_time"], &["KILL"]), |_| true).unwrap();
         assert_eq!(set.len(), 14);
         assert!(set.contains("SYS_TIME") && !set.contains("KILL"));
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn privileged_gets_what_the_shim_has_and_every_name_has_a_number() {
+    fn privileged_container_gets_all_held_capabilities() {
         let set = decide(true, &changes(&[], &[]), |name| name != "SYS_RESOURCE").unwrap();
         assert_eq!(set.len(), 40);
         assert!(ALL.iter().all(|name| number(name).is_some()));

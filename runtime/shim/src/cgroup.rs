@@ -1,7 +1,7 @@
-//! Control groups (cgroup v2): one for the pod, below it `shim` for this process and one per container.
+//! Pod cgroups (v2): one for the pod, with the children `shim` and one per container.
 //!
-//! The shim writes every limit itself and hands libcontainer a group that exists already: an absent controller is then an error exactly
-//! when something is asked of it, and the message names it.
+//! The shim writes all limits itself and gives libcontainer an existing cgroup. So a missing controller is an error only when a limit needs
+//! it, and the message names it.
 
 use std::fs;
 use std::io;
@@ -11,16 +11,14 @@ use podium_shim_protocol::Resources;
 use podium_shim_protocol::cgroup::{self, Cgroup};
 use thiserror::Error;
 
-/// What pods' limits need.
+/// The controllers that pod limits need.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
-/// Why a control group could not be used.
 #[derive(Debug, Error)]
 pub(crate) enum CgroupError {
-    /// The path is not absolute or climbs.
+    /// The path is not absolute and normalized.
     #[error("{0:?} is not a path below the cgroup2 mount")]
     Path(String),
-    /// The kernel refused.
     #[error("cannot {action} {}", path.display())]
     Io {
         action: &'static str,
@@ -28,7 +26,7 @@ pub(crate) enum CgroupError {
         #[source]
         source: io::Error,
     },
-    /// A limit is asked for that nothing here enforces.
+    /// A limit needs a controller that is not available.
     #[error("{file} is not available: the kernel has no {controller} controller here")]
     NoController { file: &'static str, controller: &'static str },
     /// The kernel does not accept the value.
@@ -41,14 +39,14 @@ pub(crate) enum CgroupError {
     },
 }
 
-/// A control group that exists.
+/// An existing cgroup.
 #[derive(Clone, Debug)]
 pub(crate) struct ManagedCgroup {
     group: Cgroup,
 }
 
 impl ManagedCgroup {
-    /// Makes the pod's group and its parents, and passes on every controller that is there.
+    /// Creates the pod's cgroup and its parents, and enables the available controllers.
     pub(crate) fn pod(cgroup: &str) -> Result<Self, CgroupError> {
         let names = cgroup.strip_prefix('/').ok_or_else(|| CgroupError::Path(cgroup.to_owned()))?;
         let mut path = PathBuf::from(cgroup::ROOT);
@@ -64,24 +62,23 @@ impl ManagedCgroup {
         Ok(Self { group: Cgroup::at(cgroup) })
     }
 
-    /// Makes a group below this one.
+    /// Creates a child cgroup.
     pub(crate) fn child(&self, name: &str) -> Result<Self, CgroupError> {
         let group = self.group.below(name);
         make(group.path())?;
         Ok(Self { group })
     }
 
-    /// Its folder.
     pub(crate) fn path(&self) -> &Path {
         self.group.path()
     }
 
-    /// The path as the OCI specification wants it: absolute below the mount.
+    /// The OCI `cgroupsPath`: absolute below the mount.
     pub(crate) fn oci_path(&self) -> PathBuf {
         Path::new("/").join(self.path().strip_prefix(cgroup::ROOT).unwrap_or(self.path()))
     }
 
-    /// Moves the calling process here.
+    /// Moves the calling process into the cgroup.
     pub(crate) fn enter(&self) -> Result<(), CgroupError> {
         let path = self.path().join("cgroup.procs");
         fs::write(&path, "0").map_err(|source| CgroupError::Io { action: "enter", path, source })
@@ -91,7 +88,7 @@ impl ManagedCgroup {
     pub(crate) fn kill(&self) -> Result<(), CgroupError> {
         let path = || self.path().to_owned();
         self.group.kill().map_err(|source| CgroupError::Io {
-            action: "kill what is in",
+            action: "kill the processes of",
             path: path(),
             source,
         })
@@ -102,12 +99,12 @@ impl ManagedCgroup {
         self.group.is_populated()
     }
 
-    /// Removes the group; false while the kernel still lets go of its last process.
+    /// Removes the cgroup. Returns false while its last process is still exiting.
     pub(crate) fn remove(&self) -> bool {
         self.group.remove()
     }
 
-    /// How many processes of the group the kernel killed for memory; 0 without a memory controller.
+    /// The number of OOM kills; 0 without a memory controller.
     pub(crate) fn oom_kills(&self) -> u64 {
         fs::read_to_string(self.path().join("memory.events"))
             .ok()
@@ -175,13 +172,13 @@ impl ManagedCgroup {
 fn make(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError::Io { action: "make the control group", path: path.to_owned(), source })
+            Err(CgroupError::Io { action: "create the cgroup", path: path.to_owned(), source })
         }
         _ => Ok(()),
     }
 }
 
-/// Lets the groups below `path` have controllers. What is not available is met when a limit needs it.
+/// Enables controllers for the children of `path`. A missing one is reported when a limit needs it.
 fn pass_controllers(path: &Path) {
     for controller in CONTROLLERS {
         let _ = fs::write(path.join("cgroup.subtree_control"), format!("+{controller}"));

@@ -1,4 +1,4 @@
-//! One connection: frames in, frames out, never waiting.
+//! The shim's non-blocking end of a client connection.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,17 +9,17 @@ use podium_shim_protocol::frame::{self, Decoder};
 use podium_shim_protocol::{Reply, Request};
 use rustix::event::epoll::EventFlags;
 
-/// A client that lets more than this pile up is cut off; it can come back and ask for the state.
+/// A client with a larger backlog is disconnected. It can reconnect and request the status.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
-/// What a connection is for.
+/// The current use of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// Requests and replies.
     Asking,
     /// Events.
     Subscribed,
-    /// The end of this process.
+    /// Waiting for the exit of this process.
     Exec(i32),
     /// An attachment to the container of this number.
     Attached(u64),
@@ -53,7 +53,7 @@ impl Client {
         })
     }
 
-    /// Receives once. False when the other side has closed or sends nonsense.
+    /// Reads once. Returns false if the client has closed the connection or the read fails.
     pub(crate) fn receive(&mut self) -> bool {
         match self.decoder.receive(&self.stream) {
             Ok(length) => length > 0,
@@ -61,7 +61,7 @@ impl Client {
         }
     }
 
-    /// The next whole request; an error means that the connection is of no more use.
+    /// The next complete request. After an error the connection must be closed.
     pub(crate) fn next(&mut self) -> Result<Option<Request>, frame::FrameError> {
         self.decoder.next_message()
     }
@@ -71,7 +71,7 @@ impl Client {
         std::iter::from_fn(|| self.decoder.take_fd()).collect()
     }
 
-    /// Queues a reply and sends what can be sent. False if the client is to be cut off.
+    /// Queues a reply and sends without blocking. Returns false if the client must be disconnected.
     pub(crate) fn send(&mut self, reply: &Reply, fd: Option<OwnedFd>) -> bool {
         let Ok(bytes) = frame::encode(reply) else { return false };
         self.pending_bytes += bytes.len();
@@ -79,7 +79,7 @@ impl Client {
         self.pending_bytes <= PENDING_BYTES_MAX && self.flush()
     }
 
-    /// Sends what can be sent. False if the other side has closed.
+    /// Sends queued data without blocking. Returns false if the client has closed the connection.
     pub(crate) fn flush(&mut self) -> bool {
         while let Some(first) = self.pending.front_mut() {
             let rest = first.bytes.get(first.sent..).unwrap_or_default();
@@ -99,7 +99,7 @@ impl Client {
         true
     }
 
-    /// What to wait for.
+    /// The epoll events to wait for.
     pub(crate) fn interest(&self) -> EventFlags {
         if self.pending.is_empty() { EventFlags::IN } else { EventFlags::IN | EventFlags::OUT }
     }

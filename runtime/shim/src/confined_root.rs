@@ -1,6 +1,7 @@
-//! Reads and makes files in a container's root without trusting anything in it. The root's content is the image's and, after a
-//! restart, the container's: a symbolic link in it must never lead out. Every look-up resolves below the root's descriptor
-//! (`openat2` with `RESOLVE_IN_ROOT`), follows no magic link, and reads regular files of limited size only.
+//! Confined file access in an untrusted container root.
+//!
+//! The image, and after a restart the container, controls the contents, so symlinks must not escape. Every lookup uses `openat2` with
+//! `RESOLVE_IN_ROOT` and follows no magic link. Only regular files of limited size are read.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,7 +18,7 @@ use rustix::io::Errno;
 /// `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a directory service.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 
-/// A folder that look-ups cannot leave.
+/// A directory that lookups cannot escape.
 #[derive(Debug)]
 pub(crate) struct ConfinedRoot {
     root: OwnedFd,
@@ -88,12 +89,12 @@ impl ConfinedRoot {
         }
     }
 
-    /// Makes a folder the working directory of this process.
+    /// Changes this process's working directory.
     pub(crate) fn go_to(&self, path: &Path) -> io::Result<()> {
         Ok(rustix::process::fchdir(self.find(path, OFlags::PATH | OFlags::DIRECTORY)?)?)
     }
 
-    /// Makes a folder and its parents where missing, following links inside the root.
+    /// Creates a directory and its missing parents, following symlinks within the root.
     pub(crate) fn make_folders(&self, path: &Path) -> io::Result<()> {
         let mut so_far = PathBuf::from("/");
         for component in path.components() {
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_never_lead_out_of_the_root() {
+    fn symlinks_cannot_escape_the_root() {
         let outside = tempfile::tempdir().unwrap();
         let root = tempfile::tempdir().unwrap();
         fs::write(outside.path().join("passwd"), "evil:x:0:0::/:\n").unwrap();

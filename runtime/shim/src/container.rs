@@ -1,11 +1,11 @@
-//! One container's life as the shim follows it.
+//! Container lifecycle in the shim.
 //!
 //! ```text
 //! Created ──start──▶ Running ──first process ends──▶ Ending ──group empty, output logged, record on disk──▶ Exited
 //!    └────────────────────first process ends───────────▲
 //! ```
 //!
-//! `Ending` is not told to anybody: to clients the container runs until its record is on disk.
+//! `Ending` is internal: clients see the container as running until its exit record is on disk.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -25,7 +25,6 @@ use crate::log::{Log, Stream};
 /// SIGRTMAX: the kernel knows 64 signals on every architecture that this runs on.
 const SIGNAL_LAST: i32 = 64;
 
-/// Where a container is.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum State {
     Created { pid: i32 },
@@ -34,7 +33,6 @@ pub(crate) enum State {
     Exited(ExitRecord),
 }
 
-/// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessExit {
     pub(crate) code: i32,
@@ -42,7 +40,7 @@ pub(crate) struct ProcessExit {
 }
 
 pub(crate) struct Container {
-    /// Its number in the poll set's sources.
+    /// The container's number in the poll set.
     pub(crate) number: u64,
     pub(crate) id: String,
     name: String,
@@ -58,7 +56,7 @@ pub(crate) struct Container {
     pub(crate) input: Option<Input>,
     pub(crate) terminal: Option<OwnedFd>,
     pub(crate) attachments: Vec<Attachment>,
-    /// Its output waits for an attached client.
+    /// Whether output is paused for a slow attached client.
     pub(crate) waits: bool,
 }
 
@@ -99,7 +97,7 @@ impl Container {
         }
     }
 
-    /// What clients are told.
+    /// The status reported to clients.
     pub(crate) fn status(&self) -> ContainerStatus {
         let state = match self.state {
             State::Created { pid } | State::Ending { pid, started_at: None, .. } => {
@@ -122,7 +120,7 @@ impl Container {
         }
     }
 
-    /// The first process while it may be alive.
+    /// The PID of the init process, while it may be alive.
     pub(crate) fn first_process(&self) -> Option<i32> {
         match self.state {
             State::Created { pid } | State::Running { pid, .. } => Some(pid),
@@ -130,7 +128,6 @@ impl Container {
         }
     }
 
-    /// Lets it run.
     pub(crate) fn start(&mut self, now: WallTime) -> Result<(), Failure> {
         let State::Created { pid } = self.state else {
             return Err(failure::new(
@@ -143,7 +140,7 @@ impl Container {
         Ok(())
     }
 
-    /// The first process has ended; whatever is left of the container goes too.
+    /// Handles the exit of the init process, and kills the container's remaining processes.
     pub(crate) fn first_process_ended(&mut self, end: ProcessExit, now: WallTime) {
         let (pid, started_at) = match self.state {
             State::Created { pid } => (pid, None),
@@ -151,8 +148,8 @@ impl Container {
             State::Ending { .. } | State::Exited(_) => return,
         };
         self.state = State::Ending { pid, started_at, end, finished_at: now };
-        // Only processes in a process namespace of others can have outlived it. If the kernel refuses, the group stays populated and
-        // the container stays in this state: nothing false is reported.
+        // Processes can outlive init only in a shared PID namespace. If the kill fails, the cgroup stays populated and no exit is
+        // reported.
         let _ = self.group.kill();
     }
 
@@ -167,7 +164,7 @@ impl Container {
         Some(ExitRecord { code: end.code, signal: end.signal, oom_killed, started_at, finished_at })
     }
 
-    /// Reads once from a stream and logs it. False at its end.
+    /// Reads once from a stream and logs the data. Returns false at end-of-file.
     pub(crate) fn pump(&mut self, stream: Stream, buffer: &mut [u8], now: WallTime) -> bool {
         let Some(output) = self.outputs.iter().find(|output| output.stream == stream) else {
             return false;
@@ -177,7 +174,7 @@ impl Container {
                 Ok(length) => break length,
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => return true,
-                // A terminal that nobody has open any more.
+                // The terminal's other side has closed.
                 Err(_) => return false,
             }
         };
@@ -207,7 +204,7 @@ fn is_readable(fd: &OwnedFd) -> bool {
     poll(&mut fds, Some(&now)).is_ok_and(|count| count > 0)
 }
 
-/// Splits a wait status into exit code and signal, as shells count.
+/// Splits a wait status into exit code and signal, by shell convention.
 pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<ProcessExit> {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => Some(ProcessExit { code, signal: None }),
@@ -216,7 +213,7 @@ pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<ProcessExit>
     }
 }
 
-/// Sends a signal to one process, real-time signals too, which no enumeration names. One that is gone counts as signalled.
+/// Sends a signal by number, including real-time signals. A missing process is not an error.
 pub(crate) fn signal(pid: i32, number: i32) -> io::Result<()> {
     if !(1..=SIGNAL_LAST).contains(&number) {
         return Err(io::Error::new(

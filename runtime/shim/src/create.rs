@@ -1,5 +1,5 @@
-//! Makes one container: root filesystem, identity, control group, specification, and the first process, which then waits to be started.
-//! Whatever fails, nothing of it stays.
+//! Container creation: root filesystem, user, cgroup, OCI spec, and an init process that waits to be started. A failure leaves nothing
+//! behind.
 
 mod filesystem;
 
@@ -28,15 +28,14 @@ use crate::terminal::Console;
 use crate::workload::Workload;
 use crate::{capabilities, devices, fd_leaks, rootfs, runtime_log, spec, staging, terminal};
 
-/// What came into being.
 pub(crate) struct CreatedContainer {
     pub(crate) pid: i32,
     pub(crate) user: User,
     pub(crate) group: ManagedCgroup,
     pub(crate) runtime: RuntimeContainer,
-    /// What the shim reads, each with the stream that it logs it as. All non-blocking.
+    /// The non-blocking output descriptors, each with its log stream.
     pub(crate) outputs: Vec<(Stream, OwnedFd)>,
-    /// Where the container's standard input is written to. Non-blocking.
+    /// The non-blocking write end of the container's standard input.
     pub(crate) input: Option<OwnedFd>,
     /// The terminal's master side.
     pub(crate) terminal: Option<OwnedFd>,
@@ -64,7 +63,7 @@ impl ContainerDir {
         self.path.join("mounts")
     }
 
-    /// What libcontainer reads, and exec starts from.
+    /// The OCI spec, which libcontainer and exec read.
     pub(crate) fn specification(&self) -> PathBuf {
         self.path.join("config.json")
     }
@@ -74,12 +73,12 @@ impl ContainerDir {
         self.path.join("seccomp.bpf")
     }
 
-    /// Takes the mounts away, and every file but the exit record.
+    /// Removes the mounts and all files except the exit record.
     pub(crate) fn clear(&self, state: &Path) {
         rootfs::unmount_root(&self.root());
         staging::clear(&self.staged());
         let _ = fs::remove_dir_all(state);
-        // The mounts are gone, so these are plain empty folders; anything else would be refused here, not followed.
+        // After the unmount these are empty directories. Removal is not recursive, so it cannot reach into a remaining mount.
         let _ = fs::remove_dir(self.root());
         for point in fs::read_dir(self.staged()).into_iter().flatten().flatten() {
             let _ = fs::remove_dir(point.path()).or_else(|_| fs::remove_file(point.path()));
@@ -93,12 +92,12 @@ impl ContainerDir {
     }
 }
 
-/// Where libcontainer keeps what it knows about a container.
+/// libcontainer's state directory.
 pub(crate) fn state_root(pod: &Pod) -> PathBuf {
     pod.dir.join("state")
 }
 
-/// Makes the container. Its id is not in use. If it fails, a group that the kernel does not let go at once joins `leftovers`.
+/// Creates a container with an unused ID. On failure, a cgroup that cannot be removed yet is added to `leftovers`.
 pub(crate) fn create(
     pod: &Pod,
     config: &ContainerConfig,
@@ -121,7 +120,7 @@ pub(crate) fn create(
     })
 }
 
-/// Refuses what can never work, before anything is touched.
+/// Validates the configuration before anything is created.
 fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     let invalid = |message: String| Err(failure::new(FailureKind::InvalidConfig, message));
     let named = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -152,7 +151,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
         return invalid(format!("the working directory {:?} is not absolute", config.working_dir));
     }
     if pod.users.is_some() && !config.devices.is_empty() {
-        return invalid("a pod with users of its own can have no block devices".to_owned());
+        return invalid("a pod with hostUsers: false cannot use block devices".to_owned());
     }
     for mount in &config.mounts {
         let has_source = mount.source.starts_with('/') || !mount.layers.is_empty();
@@ -166,7 +165,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
             && !(pod.config.host_mounts && config.security.privileged)
         {
             return invalid(format!(
-                "mount {:?}: only a privileged container may pass mounts on",
+                "mount {:?}: Bidirectional propagation requires a privileged container",
                 mount.destination
             ));
         }
@@ -216,12 +215,12 @@ fn build(
     write_specification(folder, &value, filter.as_ref()).map_err(|error| system(&error))?;
     let group = group.clone();
     let created = run(pod, config, filter, group, identity)?;
-    // The container has its own mounts by now, and nothing that is mounted later needs to arrive here as well.
+    // The container now has its own mounts, so the staged ones are no longer needed.
     staging::clear(&folder.staged());
     Ok(created)
 }
 
-/// Sets which devices the group may use, and returns the nodes that are to be made in the container's `/dev`.
+/// Applies the cgroup's device filter, and returns the nodes to create in the container's `/dev`.
 fn grant_devices(
     pod: &Pod,
     config: &ContainerConfig,
@@ -289,7 +288,7 @@ fn run(
     let first = builder.as_init(folder.path()).with_systemd(false).with_detach(true);
     let (built, cause) = runtime_log::capture(|| fd_leaks::closed_on_failure(|| first.build()))
         .map_err(|error| system(&error))?;
-    // libcontainer gives the shim itself the container's score on the way.
+    // libcontainer sets the shim's own score to the container's as a side effect.
     pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
     let container = built.map_err(|error| match (runtime(&error), cause) {
         (Failure { kind: FailureKind::System, .. }, Some(cause)) => {
@@ -298,7 +297,7 @@ fn run(
         (failure, _) => failure,
     })?;
     let Some(pid) = container.pid() else {
-        return Err(failure::new(FailureKind::System, "the container has no first process"));
+        return Err(failure::new(FailureKind::System, "the container has no init process"));
     };
     let mut terminal = None;
     if let Some(console) = console {
@@ -361,7 +360,7 @@ impl Pipes {
     }
 }
 
-/// Makes a pipe's end its user's. What is no pipe (a terminal, a socket, a file) stays whose it is.
+/// Changes the owner of a pipe. Terminals, sockets and files keep their owner.
 pub(crate) fn give(end: BorrowedFd<'_>, uid: u32) -> io::Result<()> {
     if FileType::from_raw_mode(fstat(end)?.st_mode) == FileType::Fifo {
         fchown(end, Some(Uid::from_raw(uid)), None)?;

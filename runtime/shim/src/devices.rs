@@ -1,8 +1,7 @@
-//! Which devices a container may use: a filter on its control group (eBPF, since cgroup v2 has no files for it), the nodes that a
-//! privileged container finds in `/dev`, and those of block volumes.
+//! Container device access: the cgroup v2 eBPF device filter, and the device nodes of privileged containers and block volumes.
 //!
-//! libcontainer would apply the rules itself, but only together with a raised memlock limit, which a kernel since 5.11 does not need
-//! and a shim without CAP_SYS_RESOURCE may not set; it also lets every container open `/dev/net/tun`, which containerd does not.
+//! libcontainer's own filter is not used. It raises the memlock limit, which is unnecessary since Linux 5.11 and needs CAP_SYS_RESOURCE.
+//! Unlike containerd, it also allows `/dev/net/tun`.
 
 use std::fs;
 use std::io;
@@ -15,22 +14,19 @@ use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceCgroupBuilder, LinuxDevice
 use podium_shim_protocol::Device;
 use thiserror::Error;
 
-/// Why the device filter could not be set.
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
-    /// A rule makes no sense; a bug.
+    /// An invalid rule, which is a bug.
     #[error("cannot build the device filter")]
     Program(#[from] program::ProgramError),
-    /// The kernel refused it.
-    #[error("the kernel does not take the device filter")]
+    #[error("the kernel rejected the device filter")]
     Kernel(#[from] bpf::BpfError),
-    /// The control group cannot be opened.
-    #[error("cannot open the control group for the device filter")]
+    #[error("cannot open the cgroup for the device filter")]
     Group(#[from] io::Error),
     /// The rule cannot be expressed; a bug.
     #[error("cannot express a device rule")]
     Rule(#[from] oci_spec::OciSpecError),
-    /// What is to be given to the container is not there, or is something else.
+    /// The source is missing or is not a block device.
     #[error("{0:?} is no block device")]
     NoDevice(String),
 }
@@ -49,7 +45,7 @@ const USUAL: [(i64, Option<i64>); 9] = [
     (136, None),
 ];
 
-/// Lets the processes of a control group use the usual devices only, and those that were `given`. A privileged container has no filter.
+/// Restricts a cgroup to the default devices and the `given` ones. Privileged containers have no filter.
 pub(crate) fn restrict(group: &Path, given: &[Node]) -> Result<(), DeviceError> {
     // The kernel reads the licence up to its NUL, which the binding does not add.
     const LICENSE: &str = "Apache-2.0\0";
@@ -57,13 +53,13 @@ pub(crate) fn restrict(group: &Path, given: &[Node]) -> Result<(), DeviceError> 
     let group = fs::File::open(group)?;
     let filter = bpf::prog::load(LICENSE, program.bytecodes())?;
     let attached = bpf::prog::attach(filter, group.as_raw_fd());
-    // The control group keeps the program; closing our descriptor cannot fail in a way that matters.
+    // The cgroup holds a reference to the program, so the descriptor can be closed.
     let _ = nix::unistd::close(filter);
     Ok(attached?)
 }
 
 fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
-    // Making a node is harmless where using it is not allowed, and images' install scripts do it.
+    // mknod is harmless without read or write access, and install scripts use it.
     let mut rules = vec![
         rule(LinuxDeviceType::C, None, None, "m")?,
         rule(LinuxDeviceType::B, None, None, "m")?,
@@ -114,7 +110,7 @@ pub(crate) struct Node {
 /// The bits of a mode that let owner and group write.
 const WRITABLE: u32 = 0o220;
 
-/// A block device as the container of this user and group is to find it.
+/// The container's node for a block device, owned by this user and group.
 pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceError> {
     let found = fs::metadata(&device.source).ok().filter(|it| it.file_type().is_block_device());
     let number = found.ok_or_else(|| DeviceError::NoDevice(device.source.clone()))?.rdev();
@@ -129,7 +125,7 @@ pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceE
     })
 }
 
-/// Every device node below `/dev` but those that a container makes for itself. A node that disappears meanwhile is left out.
+/// The machine's device nodes, except those that each container gets its own copy of. Nodes that vanish during the scan are skipped.
 pub(crate) fn machine_nodes() -> Vec<Node> {
     let mut nodes = Vec::new();
     collect(Path::new("/dev"), &mut nodes);
@@ -171,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_volume_is_let_through_by_its_numbers_and_no_further_than_asked() {
+    fn block_volume_rule_has_its_numbers_and_access_mode() {
         let folder = tempfile::tempdir().unwrap();
         let disk = folder.path().join("disk");
         mknodat(CWD, &disk, FileType::BlockDevice, Mode::RUSR, makedev(7, 300)).unwrap();

@@ -1,13 +1,15 @@
-//! Runs a process in a container that runs already.
+//! Exec into a running container (`kubectl exec`, probes and hooks).
 //!
-//! Not by libcontainer's builder for that, which forgets the container's filter and its user namespace: its process would be the node's root.
+//! libcontainer's tenant builder is not used: it omits the container's seccomp filter and user namespace, so the process would be root on
+//! the node.
 //!
 //! ```text
 //! shim ─▶ helper: enters group and namespaces, closes the shim's files, becomes the container's user, loads the filter
 //!           └─▶ process, a child of the shim: session, terminal, program
 //! ```
 //!
-//! Only children of the helper are in the container's process namespace, so the container sees no process with more rights than its own.
+//! Only the helper's children are in the container's PID namespace, so the container never sees a process with more privileges than its
+//! own.
 #![allow(unsafe_code)]
 
 use std::error::Error;
@@ -36,10 +38,10 @@ use crate::seccomp::Filter;
 use crate::workload::Workload;
 use crate::{failure, terminal};
 
-/// How long the shim waits for the program to take over. The container can hold that up, by its limit of processor time or by a signal.
+/// The timeout for reaching execve(2). The container can delay that through its CPU limit or a signal.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// Reasons pass between processes as text, so their types do not matter.
+/// Errors pass between processes as text, so their types do not matter.
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A process that was started, and its terminal's master side if it has one.
@@ -48,7 +50,7 @@ pub(crate) struct StartedProcess {
     pub(crate) terminal: Option<OwnedFd>,
 }
 
-/// Starts the process beside the container's `first`. `stdio` holds three descriptors unless it gets a terminal.
+/// Starts a process in the container whose init process is `first`. `stdio` has three descriptors unless a terminal is requested.
 pub(crate) fn start(
     pod: &Pod,
     first: i32,
@@ -74,14 +76,14 @@ pub(crate) fn start(
     started.map_err(|error| failure::of_runtime(&*error))
 }
 
-/// A process that is to be: the container's own, with other arguments.
+/// A process to exec: the container's process spec with other arguments.
 struct ExecProcess {
     process: Process,
-    /// The container's, with that process.
+    /// The container's OCI spec, with `process`.
     spec: Spec,
     workload: Workload,
     group: ManagedCgroup,
-    /// The container's first process, and which of its namespaces are not the shim's.
+    /// The container's init process. `namespaces` are those that it does not share with the shim.
     first: OwnedFd,
     namespaces: CloneFlags,
 }
@@ -135,7 +137,7 @@ impl ExecProcess {
         };
         drop((number, reason));
         let number = hear(&numbers, Pid::from_raw(helper))?;
-        // For a moment the container could have written that: only a child of the shim is believed.
+        // The container could briefly have written to the socket, so accept only the PID of a child of the shim.
         let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         let pid = number.parse().ok().filter(|pid| *pid > 0).map(Pid::from_raw);
         let pid = pid.filter(|pid| waitid(Id::Pid(*pid), look) != Err(Errno::ECHILD));
@@ -146,7 +148,7 @@ impl ExecProcess {
         Ok(pid.ok_or("the process was killed before it began")?.as_raw())
     }
 
-    /// Makes the helper a process like the container's, with no files but its standard streams and `kept`.
+    /// Gives the helper the container's namespaces and credentials, and closes all files except its standard streams and `kept`.
     fn enter(&self, [stdin, stdout, stderr]: [&OwnedFd; 3], kept: [RawFd; 2]) -> Outcome {
         let (process, user, kernel) = (&self.process, self.process.user(), create_syscall());
         self.group.enter()?;
@@ -161,7 +163,7 @@ impl ExecProcess {
         let groups = user.additional_gids().iter().flatten().copied().map(Gid::from_raw);
         nix::unistd::setgroups(&groups.collect::<Vec<_>>())?;
         kernel.set_id(user.uid().into(), user.gid().into())?;
-        // The path is the container's work, and links in `/proc` lead out of it.
+        // The container controls this path, and magic links in `/proc` could escape it.
         crate::confined_root::ConfinedRoot::open("/".as_ref())?
             .go_to(process.cwd())
             .map_err(|error| format!("cannot change to workingDir {:?}: {error}", process.cwd()))?;
@@ -174,7 +176,7 @@ impl ExecProcess {
         Ok(self.workload.validate(&self.spec)?)
     }
 
-    /// The helper says the number of the process, which becomes the program.
+    /// Forks the process, which execs the command. The helper reports its PID.
     fn spawn(&self, mut number: UnixStream) -> Outcome {
         if let Some(pid) = fork(CloneFlags::CLONE_PARENT)? {
             return Ok(number.write_all(pid.to_string().as_bytes())?);
@@ -189,7 +191,7 @@ impl ExecProcess {
     }
 }
 
-/// All that a child says until it ends or becomes its program. One that is too late for that is killed.
+/// Reads from a child until it exits or execs. The child is killed on timeout.
 fn hear(stream: &UnixStream, child: Pid) -> io::Result<String> {
     const BYTES_MAX: u64 = 64 << 10;
     stream.set_read_timeout(Some(START_LIMIT))?;
@@ -202,7 +204,7 @@ fn close_all_but([one, other]: [RawFd; 2]) -> io::Result<()> {
     let (low, high) = (one.min(other), one.max(other));
     for (first, last) in [(3, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)] {
         if first <= last {
-            // SAFETY: the helper never returns to those who own these descriptors.
+            // SAFETY: the helper never returns to the code that owns these descriptors.
             Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) })?;
         }
     }

@@ -1,4 +1,4 @@
-//! Turns errors into what the agent is told.
+//! Conversion of errors into protocol failures for the agent.
 
 use std::error::Error;
 
@@ -34,9 +34,9 @@ pub(crate) fn new(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind, message: message.into() }
 }
 
-/// What libcontainer reports is sorted by the text that our own code inside the container put into it, and cut to it.
+/// Classifies a libcontainer error by the marker that the shim's code in the container adds, and trims the message to it.
 pub(crate) fn of_runtime(error: &dyn Error) -> Failure {
-    // libcontainer's own cleaning up may be too early for the kernel; ours comes after it, and again until it works.
+    // libcontainer's cleanup may fail by running too early. The shim retries its own cleanup afterwards.
     const CLEANUP: &str = ". error during cleanup";
     let text = chain(error);
     let message = text.split(CLEANUP).next().unwrap_or(&text);

@@ -1,10 +1,9 @@
-//! Closes what libcontainer leaves open when it fails.
+//! Cleanup of the file descriptors that libcontainer leaks on failure.
 //!
-//! It speaks with the processes that it forks over socket pairs, which it closes only when all went well: it is made for programs
-//! that end after their one container. A shim lives as long as its pod, and a container whose command is missing fails again
-//! and again.
+//! libcontainer closes its socket pairs only on success, because it expects to exit after one container. A shim lives as long as its pod,
+//! and a container with a missing command fails repeatedly.
 //!
-//! Invariant: nothing else opens descriptors meanwhile; the shim has one thread.
+//! Invariant: the shim is single-threaded, so nothing else opens descriptors meanwhile.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,13 +25,13 @@ pub(crate) fn closed_on_failure<T, E>(build: impl FnOnce() -> Result<T, E>) -> R
     built
 }
 
-/// The open sockets by number. A name tells a socket from a later one with its number.
+/// The open sockets by descriptor. The link target distinguishes a socket from a later one with the same descriptor.
 fn sockets() -> io::Result<BTreeMap<RawFd, PathBuf>> {
     let mut sockets = BTreeMap::new();
     for entry in fs::read_dir("/proc/self/fd")? {
         let entry = entry?;
         let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        // The folder's own descriptor is listed too, and is no socket.
+        // The directory's own descriptor is listed too, but is not a socket.
         if let (Some(number), Ok(target)) = (number, fs::read_link(entry.path()))
             && target.as_os_str().as_encoded_bytes().starts_with(b"socket:")
         {

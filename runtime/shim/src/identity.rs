@@ -1,4 +1,4 @@
-//! Who a container runs as: numbers from the pod spec, or names that the image's own `/etc/passwd` and `/etc/group` explain.
+//! Resolution of a container's user and groups, from the pod spec and the image's `/etc/passwd` and `/etc/group`.
 
 use std::io;
 
@@ -12,13 +12,12 @@ use crate::confined_root::ConfinedRoot;
 pub(crate) struct Identity {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Supplementary groups, sorted, the main one among them.
+    /// The sorted supplementary groups, including the primary one.
     pub(crate) groups: Vec<u32>,
-    /// The user's home, `/` if nothing names one.
+    /// The home directory; `/` by default.
     pub(crate) home: String,
 }
 
-/// Why it is not clear who to run as.
 #[derive(Debug, Error)]
 pub(crate) enum IdentityError {
     /// No line of `/etc/passwd` has this name.
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn image_users_mean_what_docker_means() {
+    fn image_user_resolves_as_in_docker() {
         let identity = |uid, gid, groups: &[u32], home: &str| Identity {
             uid,
             gid,

@@ -1,18 +1,18 @@
-//! One pod's supervisor. A small, single-threaded program per pod that owns the pod's namespaces, runs its containers with libcontainer,
-//! logs what they write and records how they end; see [`podium_shim_protocol`] for how it is talked to.
+//! The per-pod supervisor, the counterpart of containerd-shim. It is single-threaded, owns the pod's namespaces, runs containers with
+//! libcontainer, logs their output and records their exits. Its API is [`podium_shim_protocol`].
 //!
-//! Elsewhere, on purpose: every decision (what to start, restart, signal or remove, and when) is the agent's. Images are unpacked
-//! already, volumes mounted, addresses assigned: the agent does that to `/proc/<shim>/ns/net`.
+//! The agent decides what to start, restart, signal and remove. It also unpacks images, mounts volumes and configures
+//! `/proc/<shim>/ns/net`.
 //!
 //! # Invariants
 //!
-//! - The shim outlives the agent. Nothing that a client does or fails to do stops a container or its log.
-//! - A container's end is told only when every process of it is gone, its output is logged and the record is on disk.
-//! - Nothing in a container's filesystem is trusted, and no descriptor of the shim reaches a container: all are close-on-exec, and
-//!   libcontainer closes the rest. A container sees neither the shim's socket nor its folder, which are not mounted into it.
-//! - The program itself must lie on a read-only filesystem, as it does in the image: a container's first process is, for a moment, this
-//!   program, and could otherwise be used to write to it.
-//! - One thread. libcontainer runs Rust code between clone and exec, which is sound only then.
+//! - The shim outlives the agent. No client failure stops a container or its log.
+//! - An exit is reported only after all of the container's processes are gone, its output is logged and the record is on disk.
+//! - A container's filesystem is untrusted. No descriptor of the shim reaches a container: all are close-on-exec, and libcontainer closes
+//!   the rest. The shim's socket and directory are not mounted into containers.
+//! - The binary must be on a read-only filesystem, as in the image. A container's init process briefly runs it, and could otherwise be used
+//!   to overwrite it.
+//! - There is one thread, because libcontainer runs Rust code between clone and exec.
 //! - A panic aborts, also in a forked child ([`abort_on_panic`]).
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 

@@ -1,12 +1,10 @@
-//! A container's log in the CRI format: `<time> <stream> <tag> <text>\n` for each line, where the tag is `F` for a whole line and `P`
-//! for a piece that the next entry of the same stream goes on with. Joining the texts of a stream, with a newline after each `F`, gives
-//! back the bytes that the container wrote, all of them.
+//! Container logs in the CRI format: `<time> <stream> <tag> <text>\n`, with the tag `F` for a full line and `P` for a partial one. Joining
+//! a stream's texts, with a newline after each `F`, reproduces the output exactly.
 //!
-//! What arrives is written at once, in pieces as they arrive: a half line is an entry of its own, so nothing waits in
-//! memory, and a prompt without a newline shows.
+//! Output is not buffered. A partial line becomes its own entry, so a prompt without a newline is visible.
 //!
-//! A disk that refuses never stops the container: what cannot be written is counted and dropped, the file is cut back to its last whole
-//! entry, and the first write that succeeds again is preceded by one line that says how much is missing and why.
+//! A write error never stops the container. The output is counted and dropped, and the file is truncated to its last complete entry. The
+//! next successful write starts with a line that reports the loss and its cause.
 
 mod entry;
 
@@ -18,7 +16,7 @@ use podium_shim_protocol::{LogLimits, WallTime};
 
 pub(crate) use entry::Stream;
 
-/// Room for entries that is kept from one write to the next. Output in very short lines needs more for a moment.
+/// The buffer capacity kept between writes. Output with very short lines temporarily needs more.
 const ENTRIES_BYTES_KEPT: usize = 64 << 10;
 
 /// One container attempt's log.
@@ -36,14 +34,14 @@ pub(crate) struct Log {
 /// Output that could not be written.
 #[derive(Debug, Default)]
 struct DroppedOutput {
-    /// Since the container was made.
+    /// Since the container was created.
     total_bytes: u64,
-    /// Not yet mentioned in the log, and why.
+    /// The size and cause of a loss that the log does not mention yet.
     unmentioned: Option<(u64, String)>,
 }
 
 impl Log {
-    /// A log at `path`. Folder and file are made at the first write if they cannot be made now.
+    /// Opens the log at `path`. If it cannot be created now, the first write tries again.
     pub(crate) fn open(path: PathBuf, limits: LogLimits) -> Self {
         let mut log = Self {
             path,
@@ -53,12 +51,12 @@ impl Log {
             lost: DroppedOutput::default(),
             entries: Vec::new(),
         };
-        // A failure is met again, and counted, when there is something to write.
+        // The next write retries and counts a failure.
         let _ = log.file();
         log
     }
 
-    /// Bytes of output lost since the container was made.
+    /// Bytes of output lost since the container was created.
     pub(crate) fn lost_bytes(&self) -> u64 {
         self.lost.total_bytes
     }
@@ -107,8 +105,7 @@ impl Log {
         (entries.len(), Ok(()))
     }
 
-    /// How much of `entries`, in whole entries, the current file may take. An entry that is larger than a whole file goes into an
-    /// empty one.
+    /// The length of the complete entries that fit into the current file. An entry larger than the limit goes into an empty file.
     fn fitting(&self, entries: &[u8]) -> usize {
         let room =
             usize::try_from(self.limits.file_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
@@ -130,7 +127,7 @@ impl Log {
         self.file()?;
         let Some(file) = &mut self.file else { return Err(io::ErrorKind::NotFound.into()) };
         if let Err(error) = file.write_all(part) {
-            // Nothing of a torn entry may stay. If even this fails, the next open starts from what is there.
+            // Remove a partly written entry. If that fails too, the next open continues after it.
             let _ = file.set_len(self.size);
             self.file = None;
             return Err(error);
@@ -152,7 +149,7 @@ impl Log {
         Ok(())
     }
 
-    /// Moves every file one number up and begins a new one; the oldest beyond the limit is overwritten or removed.
+    /// Rotates the files, and drops the oldest beyond the limit.
     fn rotate(&mut self) -> io::Result<()> {
         self.file = None;
         let kept = self.limits.files.max(1) - 1;
@@ -193,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_keeps_so_many_files_and_loses_nothing_between_them() {
+    fn rotation_keeps_the_file_limit_without_gaps() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("web/0.log");
         let mut log = Log::open(path.clone(), limits(200, 3));
@@ -231,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_drops_whole_entries_and_says_so_later() {
+    fn full_disk_drops_entries_and_logs_the_loss() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("0.log");
         // A file-size limit would kill the test; a device that is always full does the same to write(2).

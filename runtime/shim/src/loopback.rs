@@ -1,5 +1,5 @@
-//! Brings `lo` up. A new network namespace has it down, and libcontainer leaves it so; without it a pod's containers cannot
-//! speak to each other.
+//! Loopback setup for a pod. A new network namespace has `lo` down and libcontainer leaves it so, but a pod's containers communicate over
+//! it.
 
 use std::io;
 

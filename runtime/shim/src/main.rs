@@ -1,4 +1,4 @@
-//! `shim --dir <dir>`: starts a pod's supervisor and returns when it serves. `shim --serve <dir>` is that supervisor.
+//! The shim binary. `shim --dir <dir>` starts a pod's supervisor and exits when it is ready; `shim --serve <dir>` is the supervisor.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 use std::error::Error as _;
@@ -13,7 +13,7 @@ fn main() -> ExitCode {
         [flag, dir] if flag == "--dir" => podium_shim::launch(Path::new(dir)),
         [flag, dir] if flag == "--serve" => podium_shim::serve(Path::new(dir)),
         _ => {
-            let _ = writeln!(stderr(), "usage: shim --dir <pod's folder>");
+            let _ = writeln!(stderr(), "usage: shim --dir <pod directory>");
             return ExitCode::from(2);
         }
     };

@@ -1,13 +1,11 @@
-//! The first process of namespaces that the shim cannot make for itself: one of users, in which it would lose its rights, and one of
-//! processes, which lasts as long as its first process does.
+//! The pause process, the counterpart of Kubernetes' pause container. It creates the namespaces that the shim cannot enter itself: a user
+//! namespace, where the shim would lose its privileges, and a PID namespace, which lives as long as its first process.
 //!
-//! ```text
-//! shim     start ──▶ maps ids, takes the namespaces ──▶ finish ─────────────────────────────▶ drops it, or ends
-//! founder    └─▶ waits ─────────────────────────────────▶ its work ──▶ gives up all ──▶ waits ──▶ ends
-//! ```
+//! The shim starts it, writes its ID maps and opens its namespaces. On `finish`, the process does its setup, drops its privileges, and
+//! waits until the shim drops it or exits.
 //!
-//! Containers that share their processes see it as process 1, and one that may trace can make it do anything. So before there is any
-//! container it has no capability, no file but its line to the shim, an empty root, and the strictest filter.
+//! With `shareProcessNamespace` it is the containers' PID 1, and a container with ptrace can control it. So before any container exists it
+//! has no capabilities, no descriptor except its socket to the shim, an empty root and the strictest seccomp filter.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -25,9 +23,9 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 
 use crate::seccomp::Filter;
 
-/// What the founder says if all went well; anything else is a reason.
+/// The pause process's success message. Anything else is an error message.
 const DONE: &str = "done";
-/// A user and group that owns nothing, and that a pod's user namespace has too.
+/// A user and group that owns nothing and is mapped in every pod's user namespace.
 const NOBODY: u32 = 65_534;
 
 /// A namespace, kept by a descriptor.
@@ -35,18 +33,18 @@ const NOBODY: u32 = 65_534;
 pub(crate) struct Namespace(pub(crate) File);
 
 impl Namespace {
-    /// The one of this kind (`pid`, `net`) that a child of the shim is in. Its number is not given anew before the shim has reaped it.
+    /// Opens a namespace (`pid`, `net`) of a child of the shim. The PID cannot be reused before the shim reaps it.
     pub(crate) fn of(pid: i32, kind: &str) -> io::Result<Self> {
         File::open(format!("/proc/{pid}/ns/{kind}")).map(Self)
     }
 
-    /// Where children of the shim find it, also those that have no right to look at other processes any more.
+    /// A path that works in the shim's children, even after they have lost access to other processes.
     pub(crate) fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
 }
 
-/// The process, which ends when this is dropped.
+/// The pause process, which exits when this is dropped.
 #[derive(Debug)]
 pub(crate) struct PauseProcess {
     pub(crate) pid: i32,
@@ -54,7 +52,7 @@ pub(crate) struct PauseProcess {
 }
 
 impl PauseProcess {
-    /// Starts it in new namespaces, where it will do `work` as root. The shim must have nothing open yet but its standard streams.
+    /// Starts the process in new namespaces, where it will run `work` as root. The shim must have only its standard streams open.
     pub(crate) fn start(
         namespaces: CloneFlags,
         filter: &Filter,
@@ -68,7 +66,7 @@ impl PauseProcess {
         Ok(Self { pid, line })
     }
 
-    /// Lets it do its work, and waits until it is harmless.
+    /// Lets the process run its setup, and waits until it has dropped its privileges.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         self.line.write_all(&[0])?;
         match io::read_to_string(&self.line)?.as_str() {
@@ -114,7 +112,7 @@ fn become_user(id: u32) -> io::Result<()> {
 fn give_up_all(filter: &Filter) -> io::Result<()> {
     // SAFETY: ignoring runs no code of ours. The kernel then reaps the containers' orphans by itself.
     unsafe { signal(Signal::SIGCHLD, SigHandler::SigIgn) }?;
-    // A file system that is mounted nowhere: `/proc/1/root/..` would lead out of a mere folder.
+    // Use a detached file system: with a plain directory, `/proc/1/root/..` would escape.
     let empty = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&empty)?;
     let root = fsmount(&empty, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)?;

@@ -1,4 +1,4 @@
-//! What the shim makes for the pod as a whole before it serves: namespaces, loopback, host name, sysctls, shared memory, control group.
+//! Pod sandbox setup: namespaces, loopback, hostname, sysctls, shared memory and cgroup.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use crate::seccomp::Filter;
 use crate::sysctl::{self, Stage};
 use crate::user_namespace::UserNamespace;
 
-/// The usual size of a pod's `/dev/shm`, Docker's since ever.
+/// The default size of a pod's `/dev/shm`, as in Docker.
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Lets containers bind low ports and send pings without capabilities, as containerd does for pods with a network of their own.
@@ -28,31 +28,28 @@ const NETWORK_SYSCTLS: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
 ];
 
-/// Why the pod could not be set up.
+/// A failure of sandbox setup.
 #[derive(Debug, Error)]
 pub enum SetUpError {
     /// The pod's configuration cannot be read.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The agent has not written it.
+    /// The agent has not written the pod's configuration.
     #[error("{} does not exist", .0.display())]
     NoConfig(PathBuf),
-    /// The kernel refused.
     #[error("cannot {action}")]
     Io {
-        /// What was being done.
         action: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// A control group could not be made or limited.
+    /// A cgroup could not be created or configured.
     #[error("cannot prepare the pod's control group: {0}")]
     Cgroup(String),
-    /// A sysctl that is not the pod's alone.
+    /// The sysctl is not confined to the pod's namespaces.
     #[error("sysctl {0:?} is not allowed: it would affect the node, not only the pod")]
     Sysctl(String),
-    /// Namespaces that do not go together.
+    /// The namespace options conflict.
     #[error("a pod with {0} of its own cannot have the node's {1}")]
     Namespaces(&'static str, &'static str),
 }
@@ -63,16 +60,16 @@ impl From<CgroupError> for SetUpError {
     }
 }
 
-/// The pod, set up.
+/// A pod sandbox.
 #[derive(Debug)]
 pub(crate) struct Pod {
     pub(crate) dir: PathBuf,
     pub(crate) config: PodConfig,
     pub(crate) group: ManagedCgroup,
-    /// What containers get as `/dev/shm`.
+    /// The source of the containers' `/dev/shm`.
     pub(crate) shm: PathBuf,
     pub(crate) users: Option<UserNamespace>,
-    /// Process 1 of containers that share their processes.
+    /// PID 1 of a shared PID namespace.
     pub(crate) founder: Option<PauseProcess>,
     interfaces_configured: Cell<bool>,
 }
@@ -87,12 +84,12 @@ impl Pod {
         Ok(())
     }
 
-    /// Who one of the pod's users is on the node.
+    /// Maps a user or group ID of the pod to the node's.
     pub(crate) fn host_id(&self, id: u32) -> u32 {
         self.config.first_host_id.unwrap_or(0).saturating_add(id)
     }
 
-    /// Where compiled filters are kept.
+    /// The cache directory of compiled seccomp filters.
     pub(crate) fn filter_dir(&self) -> PathBuf {
         self.dir.join(&self.config.filter_dir)
     }
@@ -110,9 +107,9 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         set_oom_score(adjustment);
     }
     enter_namespaces(&config)?;
-    let mut founder = found(dir, &config).map_err(failed("start the pod's first process"))?;
+    let mut founder = found(dir, &config).map_err(failed("start the pause process"))?;
     let users = founder.as_ref().zip(config.first_host_id).map(|(it, id)| join(it, id));
-    let users = users.transpose().map_err(failed("make the pod's user namespace"))?;
+    let users = users.transpose().map_err(failed("create the pod's user namespace"))?;
     if !config.host_network {
         loopback::bring_up().map_err(failed("bring the loopback link up"))?;
         for (path, value) in NETWORK_SYSCTLS {
@@ -152,12 +149,12 @@ fn check(config: &PodConfig) -> Result<(), SetUpError> {
     Ok(())
 }
 
-/// Starts a founder if the pod needs one. It sets the sysctls, since some are only for the root of the pod's user namespace.
+/// Starts a pause process if the pod needs one. That process sets the sysctls, because some require root in the pod's user namespace.
 fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWPID, config.shared_pid);
     if config.first_host_id.is_some() {
-        // The pod's capabilities count in those namespaces only that are made from its user namespace.
+        // The pod's capabilities apply only in namespaces that its user namespace owns.
         flags |= CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS | own_namespaces(config);
     }
     if flags.is_empty() {
@@ -170,7 +167,7 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     .map(Some)
 }
 
-/// Enters what was made with a user namespace, but not that itself.
+/// Joins the namespaces that the pod's user namespace owns, but not the user namespace itself.
 fn join(founder: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
     for kind in ["net", "uts", "ipc"] {
         setns(Namespace::of(founder.pid, kind)?.0, CloneFlags::empty())?;
@@ -183,7 +180,7 @@ fn failed(action: impl Into<String>) -> impl FnOnce(io::Error) -> SetUpError {
     move |source| SetUpError::Io { action, source }
 }
 
-/// How likely the kernel is to kill this process for memory. Only a wish: lowering it needs a capability that tests lack.
+/// Sets this process's `oom_score_adj`, best effort: lowering it needs a capability that tests lack.
 pub(crate) fn set_oom_score(adjustment: i32) {
     let adjustment = crate::native::clamp_oom_score(adjustment);
     let _ = fs::write("/proc/self/oom_score_adj", adjustment.to_string());
@@ -207,9 +204,9 @@ fn enter_namespaces(config: &PodConfig) -> Result<(), SetUpError> {
     if config.first_host_id.is_none() {
         flags |= own_namespaces(config);
     }
-    unshare(flags).map_err(|error| failed("make the pod's namespaces")(error.into()))?;
+    unshare(flags).map_err(|error| failed("create the pod's namespaces")(error.into()))?;
     if !config.host_mounts {
-        // Volumes that the agent mounts later arrive; what the shim mounts stays here.
+        // The agent's later mounts propagate in, and the shim's do not propagate out.
         let receive = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
         mount_change("/", receive)
             .map_err(|error| failed("separate the pod's mounts")(error.into()))?;
@@ -222,7 +219,7 @@ fn share_memory(dir: &Path, config: &PodConfig) -> Result<PathBuf, SetUpError> {
         return Ok(PathBuf::from("/dev/shm"));
     }
     let shm = dir.join("shm");
-    fs::create_dir_all(&shm).map_err(failed("make the pod's shared memory folder"))?;
+    fs::create_dir_all(&shm).map_err(failed("create the pod's shared memory directory"))?;
     let size = if config.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { config.shm_bytes };
     let root = config.first_host_id.unwrap_or(0);
     let options = format!("mode=1777,size={size},uid={root},gid={root}");

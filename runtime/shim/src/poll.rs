@@ -1,4 +1,4 @@
-//! What the shim waits for: an epoll set whose members are known by number, and what each number stands for.
+//! The shim's epoll set, which maps numeric tokens to event sources.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,26 +11,25 @@ use rustix::io::Errno;
 
 use crate::log::Stream;
 
-/// What became ready.
+/// An event source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// Someone connects.
+    /// A new connection.
     Listener,
     /// A signal arrived.
     Signals,
-    /// A client sent something, or can take something.
+    /// A client socket is readable or writable.
     Client,
-    /// A container wrote; the number is the container's.
+    /// The container with this number has output.
     Output(u64, Stream),
-    /// A container can take more standard input.
+    /// A container's standard input is writable.
     Input(u64),
     /// An attached client has standard input for a container; the number is the client's.
     Attached(u64),
-    /// An attached client that was late takes more of a container's output; the number is the client's.
+    /// The output pipe of the attached client with this number is writable again.
     Outlet(u64),
 }
 
-/// The set.
 #[derive(Debug)]
 pub(crate) struct Poll {
     epoll: OwnedFd,
@@ -49,7 +48,7 @@ impl Poll {
         self.next
     }
 
-    /// Waits for `fd` from now on; returns its number.
+    /// Registers `fd` and returns its number.
     pub(crate) fn add(
         &mut self,
         fd: impl AsFd,
@@ -62,25 +61,25 @@ impl Poll {
         Ok(number)
     }
 
-    /// Changes what is waited for.
+    /// Changes the events of interest.
     pub(crate) fn change(&self, fd: impl AsFd, number: u64, flags: EventFlags) {
         // Fails only for a descriptor that was removed, which needs no change.
         let _ = epoll::modify(&self.epoll, fd, EventData::new_u64(number), flags);
     }
 
-    /// Stops waiting for `fd`. The descriptor's other copies, in other processes, would otherwise keep it in the set.
+    /// Unregisters `fd`. Copies of the descriptor in other processes would otherwise keep it in the set.
     pub(crate) fn remove(&mut self, fd: impl AsFd, number: u64) {
         if self.sources.remove(&number).is_some() {
             let _ = epoll::delete(&self.epoll, fd);
         }
     }
 
-    /// What a number stands for, unless it was removed meanwhile.
+    /// The source with this number, unless it has been removed.
     pub(crate) fn source(&self, number: u64) -> Option<Source> {
         self.sources.get(&number).copied()
     }
 
-    /// Waits, and returns the numbers that are ready, with what for.
+    /// Waits for events, and returns the ready numbers with their flags.
     pub(crate) fn wait(&self, timeout: Option<Duration>) -> io::Result<Vec<(u64, EventFlags)>> {
         let timeout = timeout.map(|timeout| Timespec {
             tv_sec: i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX),

@@ -13,10 +13,9 @@ use rustix::mount::{
 };
 use thiserror::Error;
 
-/// Why a root filesystem could not be put together.
+/// A failure to mount a root filesystem.
 #[derive(Debug, Error)]
 pub(crate) enum RootError {
-    /// The kernel refused.
     #[error("cannot {action} {}", path.display())]
     Io {
         action: &'static str,
@@ -58,29 +57,28 @@ pub(crate) fn mount(
     if let Some(config) = writer {
         for (option, folder) in [("upperdir", &config.upper_dir), ("workdir", &config.work_dir)] {
             fsconfig_set_string(&overlay, option, folder.as_str())
-                .map_err(io_error("use the folder", Path::new(folder)))?;
+                .map_err(io_error("use the directory", Path::new(folder)))?;
         }
         fsconfig_set_flag(&overlay, "volatile")
-            .map_err(io_error("make volatile the overlay of", root))?;
+            .map_err(io_error("set volatile on the overlay of", root))?;
     } else {
         flags = MountAttrFlags::MOUNT_ATTR_RDONLY
             | MountAttrFlags::MOUNT_ATTR_NOSUID
             | MountAttrFlags::MOUNT_ATTR_NODEV;
     }
-    fsconfig_create(&overlay).map_err(io_error("make the overlay of", root))?;
+    fsconfig_create(&overlay).map_err(io_error("create the overlay of", root))?;
     let mount = fsmount(&overlay, FsMountFlags::FSMOUNT_CLOEXEC, flags)
-        .map_err(io_error("make a mount of the overlay of", root))?;
+        .map_err(io_error("create a mount for the overlay of", root))?;
     move_mount(&mount, "", CWD, root, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(io_error("mount the overlay at", root))
 }
 
-/// Takes the root away again. Nothing is left to do if it is gone.
+/// Unmounts the root if it is mounted.
 pub(crate) fn unmount_root(root: &Path) {
     let _ = unmount(root, UnmountFlags::DETACH);
 }
 
-/// Lets a container that could not be made be tried again with the same folders: overlayfs marks those of a volatile mount as unfit for
-/// another one.
+/// Allows a retry with the same directories after a failed creation. overlayfs marks the work directory of a volatile mount as unusable.
 pub(crate) fn let_reuse(config: &ContainerConfig) {
     let _ = fs::remove_dir_all(Path::new(&config.work_dir).join("work/incompat"));
 }

@@ -1,12 +1,10 @@
-//! The system call filter that containers have by default: what programs need is allowed, some more with the capability that the
-//! kernel would ask for anyway, and the rest fails.
+//! The default seccomp profile (`RuntimeDefault`): an allow-list, with more system calls for containers that have the matching capability.
 //!
-//! How it fails matters. What is kept from containers on purpose fails with EPERM. Everything else, which means system calls newer
-//! than this list or than the library that knows their numbers, fails with ENOSYS: programs then take the way that they took on an
-//! older kernel, where EPERM would break them (`clone3`, `fchmodat2` and others have such fall-backs).
+//! Deliberately blocked calls fail with EPERM. Calls that are newer than this list or libseccomp fail with ENOSYS, so that applications use
+//! their fallback for older kernels (`clone3`, `fchmodat2` and others), which EPERM would break.
 //!
-//! Compiling a filter takes twice as long as all else that makes a container, so a machine does it once for each set of capabilities
-//! that matters, and keeps the program in a file.
+//! Compiling a filter takes twice as long as the rest of container creation, so filters are cached in files, one per set of relevant
+//! capabilities.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -25,13 +23,13 @@ use nix::libc;
 const REFUSE: ScmpAction = ScmpAction::Errno(libc::EPERM);
 const UNKNOWN: ScmpAction = ScmpAction::Errno(libc::ENOSYS);
 
-/// libseccomp's number for a filter that searches by halves. The kernel loads it in 1 ms, and one that is a list in 7.
+/// libseccomp's optimization level for a binary tree. The kernel loads that in 1 ms, and a linear filter in 7 ms.
 const AS_TREE: u32 = 2;
 
-/// Allowed for everybody.
+/// Always allowed.
 #[rustfmt::skip]
 const ALLOWED: &[&str] = &[
-    // Files and folders
+    // Files and directories
     "access", "chdir", "chmod", "chown", "chown32", "close", "close_range", "copy_file_range", "creat", "dup", "dup2", "dup3",
     "faccessat", "faccessat2", "fadvise64", "fadvise64_64", "fallocate", "fchdir", "fchmod", "fchmodat", "fchmodat2", "fchown",
     "fchown32", "fchownat", "fcntl", "fcntl64", "fdatasync", "fgetxattr", "flistxattr", "flock", "fremovexattr", "fsetxattr", "fstat",
@@ -104,7 +102,7 @@ const WITH_CAPABILITY: &[(&str, &[&str])] = &[
     ("SYS_TTY_CONFIG", &["vhangup"]),
 ];
 
-/// Refused to everybody with EPERM: keyrings are not namespaced, the others let a container reach into the kernel's inner life.
+/// Always denied with EPERM: keyrings are not namespaced, and the others expose kernel internals.
 #[rustfmt::skip]
 const REFUSED: &[&str] = &[
     "_sysctl", "add_key", "get_kernel_syms", "io_uring_enter", "io_uring_register", "io_uring_setup", "keyctl", "memfd_secret",
@@ -115,29 +113,28 @@ const REFUSED: &[&str] = &[
 /// signal number and exists for `clone3` only.)
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 
-/// Personalities (personality(2)) that programs use: plain, PER_LINUX32, UNAME26, both, and asking.
+/// The allowed personality(2) values: default, PER_LINUX32, UNAME26, both, and query.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// Address families up to here are ordinary networking. From AF_ALG (38) on come interfaces with a record of kernel bugs, and AF_VSOCK
-/// (40), which no namespace divides.
+/// The end of the allowed address families. AF_ALG (38) and later ones have a history of kernel bugs, and AF_VSOCK (40) is not namespaced.
 const ORDINARY_FAMILIES_END: u64 = 38;
 
-/// A compiled filter: the kernel's instructions.
+/// A compiled BPF filter.
 #[derive(Clone, Debug)]
 pub(crate) struct Filter(Rc<[u8]>);
 
 impl Filter {
-    /// The filter for a container with `capabilities`, from `folder`, where it is put if it is missing.
+    /// Loads the filter for `capabilities` from the cache in `folder`, and compiles it if it is missing.
     pub(crate) fn of(capabilities: &BTreeSet<&str>, folder: &Path) -> io::Result<Self> {
         let matter = WITH_CAPABILITY.iter().filter(|(name, _)| capabilities.contains(name));
         let path = folder.join(matter.fold("filter".to_owned(), |all, (name, _)| all + "-" + name));
         if !path.exists() {
             fs::create_dir_all(folder)?;
-            // Other shims may be at the same work. Under its own name a file is whole.
+            // Other shims may compile the same filter concurrently, so publish it by rename.
             let new = path.with_extension(std::process::id().to_string());
             let file = File::create(&new)?;
             compile(capabilities, AS_TREE, &file).map_err(io::Error::other)?;
-            // libseccomp does not notice a write that was cut short for lack of room; the next one fails.
+            // libseccomp ignores a short write on a full disk. An extra write detects that.
             let length = file.metadata()?.len();
             io::Write::write_all(&mut &file, &[0])?;
             file.set_len(length)?;
@@ -154,7 +151,7 @@ impl Filter {
         fs::write(path, &self.0)
     }
 
-    /// Puts the calling thread under the filter. That takes CAP_SYS_ADMIN, or having given up new privileges.
+    /// Applies the filter to the calling thread. Needs CAP_SYS_ADMIN or `no_new_privs`.
     pub(crate) fn load(&self) -> io::Result<()> {
         let count = self.0.len() / size_of::<libc::sock_filter>();
         let program = libc::sock_fprog {
@@ -169,7 +166,7 @@ impl Filter {
     }
 }
 
-/// A system call, what becomes of it, and for which first argument if not for all.
+/// A system call, its action, and an optional condition on its first argument.
 type Rule = (&'static str, ScmpAction, Option<ScmpArgCompare>);
 
 fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
@@ -182,7 +179,7 @@ fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
             refused.extend(*names);
         }
     }
-    // `clone3` has its flags in memory, where a filter cannot look: it is left unknown.
+    // A filter cannot inspect the flags of `clone3`, which are in memory, so it gets ENOSYS.
     refused.retain(|name| !allowed.contains(name) && !["clone", "clone3"].contains(name));
     let allow = ScmpAction::Allow;
     let first = |comparison, value| Some(ScmpArgCompare::new(0, comparison, value));
@@ -224,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn capability_opens_what_it_guards() {
+    fn capability_allows_its_system_calls() {
         assert_eq!(action(&[], "mount"), Some(REFUSE));
         assert_eq!(action(&["SYS_ADMIN"], "mount"), Some(ScmpAction::Allow));
         assert_eq!(action(&[], "bpf"), Some(REFUSE));
@@ -263,9 +260,9 @@ mod tests {
         }
     }
 
-    /// Few programs have libseccomp make trees, so that is less tried.
+    /// libseccomp's binary tree mode is rarely used, so it is checked against the linear mode.
     #[test]
-    fn tree_decides_as_the_list_does() {
+    fn tree_filter_matches_the_linear_filter() {
         for (capability, _) in WITH_CAPABILITY.iter().chain(&[("KILL", &[][..])]) {
             let [list, tree] = [1, AS_TREE].map(|shape| {
                 let file = tempfile::NamedTempFile::new().unwrap();
@@ -285,9 +282,9 @@ mod tests {
         }
     }
 
-    /// The kernel refuses these flags together with EINVAL, so nothing is made if the filter lets the call pass.
+    /// The kernel rejects this flag combination with EINVAL, so nothing is created if the filter allows the call.
     #[test]
-    fn clone_makes_no_namespace_without_the_capability() {
+    fn clone_with_namespace_flags_needs_the_capability() {
         let folder = tempfile::tempdir().unwrap();
         let tried = |name: &'static str| {
             let folder = folder.path().to_owned();

@@ -1,7 +1,7 @@
-//! The shim's one loop: clients, signals and containers' streams, each handled to the end before the next.
+//! The shim's event loop for clients, signals and container streams. Each event is handled to completion.
 //!
-//! libcontainer waits for its own helper processes while it creates a container. Nothing here reaps children during that, for there is
-//! one thread and reaping is done from the loop only.
+//! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps children, so it
+//! cannot interfere.
 
 mod requests;
 mod streams;
@@ -25,17 +25,15 @@ use crate::pod::Pod;
 use crate::poll::{Poll, Source};
 use crate::{failure, time};
 
-/// How often to look again while a container is ending or a group lets go of its last process. Children's ends wake the loop, so this
-/// only matters where the kernel tells late.
+/// The poll interval while a container is exiting or a cgroup is draining. SIGCHLD normally wakes the loop earlier.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// How often to look whether a client that is late still takes something. It has minutes.
+/// The interval for checking slow attached clients, whose timeout is minutes.
 const LOOK_FOR_STUCK: Duration = Duration::from_secs(1);
 
 /// One read from a container's stream. Output of empty lines grows forty-fold in the log, which bounds what is worth reading at once.
 const READ_BYTES: usize = 16 << 10;
 
-/// The shim, serving.
 pub(crate) struct Server {
     pod: Pod,
     poll: Poll,
@@ -43,7 +41,7 @@ pub(crate) struct Server {
     signals: SignalFd,
     clients: BTreeMap<u64, Client>,
     containers: Vec<Container>,
-    /// Groups of removed containers that the kernel did not let go at once.
+    /// Cgroups of removed containers that could not be deleted yet.
     leftovers: Vec<ManagedCgroup>,
     buffer: Vec<u8>,
     ending: bool,
@@ -78,7 +76,7 @@ impl Server {
         })
     }
 
-    /// Serves until told to end.
+    /// Serves until shutdown.
     pub(crate) fn run(mut self) -> io::Result<()> {
         while !self.ending {
             for (number, flags) in self.poll.wait(self.timeout())? {
@@ -114,7 +112,7 @@ impl Server {
         }
     }
 
-    /// A client has sent something, can take something, or is gone.
+    /// Handles readiness or hangup of a client socket.
     fn serve(&mut self, number: u64, flags: EventFlags) {
         let Some(client) = self.clients.get_mut(&number) else { return };
         let mut alive = true;
@@ -131,7 +129,7 @@ impl Server {
                     alive = self.answer(number, request);
                 }
                 Ok(None) => break,
-                // Nonsense, or a request on a connection that is for something else by now.
+                // An invalid frame, or a request on a connection that has been taken over.
                 Ok(Some(_)) | Err(_) => alive = false,
             }
         }
@@ -148,7 +146,7 @@ impl Server {
         }
     }
 
-    /// Sends a reply; a client that cannot take it is forgotten.
+    /// Sends a reply, and disconnects the client on failure.
     fn send(&mut self, number: u64, reply: &Reply) {
         let Some(client) = self.clients.get_mut(&number) else { return };
         if client.send(reply, None) {
@@ -164,7 +162,7 @@ impl Server {
         match client.mode {
             Mode::Asking | Mode::Subscribed => {}
             Mode::Exec(pid) => {
-                // The process leads a session of its own, so this takes its children too unless they left the group.
+                // The process is a session leader, so this also kills its children unless they left the process group.
                 let group = nix::unistd::Pid::from_raw(pid);
                 let _ = nix::sys::signal::killpg(group, Signal::SIGKILL);
             }
@@ -193,7 +191,7 @@ impl Server {
         }
     }
 
-    /// Takes the end of every child that has one: first processes, exec'd ones, and orphans of either.
+    /// Reaps all exited children: init processes, exec'd processes and their orphans.
     fn reap(&mut self) {
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
@@ -204,7 +202,7 @@ impl Server {
     }
 
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
-        // It ends after all other processes of its namespace, and no new one can be made there: the pod needs another shim.
+        // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
         self.ending |= self.pod.founder.as_ref().is_some_and(|founder| founder.pid == pid);
         let now = time::now();
         if let Some(container) =
@@ -220,7 +218,7 @@ impl Server {
             .map(|(number, _)| *number);
         if let Some(number) = waiting {
             if let Some(client) = self.clients.get_mut(&number) {
-                // Nothing is left to be killed when the client goes.
+                // The process has exited, so a disconnect must not kill its PID.
                 client.mode = Mode::Subscribed;
             }
             self.send(number, &Reply::ExecExited(ExecExit { code: end.code, signal: end.signal }));
@@ -230,7 +228,7 @@ impl Server {
         }
     }
 
-    /// Completes what could not be completed at once.
+    /// Completes deferred work: cgroup removal, attach timeouts and exit records.
     fn settle(&mut self) {
         self.leftovers.retain(|group| !group.remove());
         let attachments = self.containers.iter().flat_map(|container| &container.attachments);
@@ -241,7 +239,7 @@ impl Server {
             let Some(container) = self.containers.get(index) else { return };
             let Some(exit) = container.record() else { continue };
             let number = container.number;
-            // Every writer is gone: what the pipes hold now is all there will be.
+            // All writers have exited, so the pipes can be drained.
             for stream in [Stream::Stdout, Stream::Stderr] {
                 self.drain(number, stream);
             }

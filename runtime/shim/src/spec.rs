@@ -1,9 +1,7 @@
-//! The OCI runtime specification (config.json) of one container, made from what the agent asked for. Pure: nothing here touches the
-//! machine.
+//! Generation of a container's OCI runtime spec (config.json). Nothing here changes the machine.
 //!
-//! The shim itself stands in the pod's network, IPC and host name namespaces, so the specification names none of them and
-//! every container inherits them. Limits and the device filter are on the control group already, and the filter of system calls
-//! is loaded by [`crate::workload`].
+//! Containers inherit the pod's network, IPC and UTS namespaces from the shim, so the spec omits them. Limits and the device filter are
+//! already on the cgroup, and [`crate::workload`] loads the seccomp filter.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +13,7 @@ use crate::devices::Node;
 use crate::identity::Identity;
 use crate::native;
 
-/// Kernel files that tell about, or reach, other containers and the machine.
+/// Masked paths, which expose the machine or other containers.
 const MASKED: [&str; 11] = [
     "/proc/acpi",
     "/proc/asound",
@@ -30,7 +28,7 @@ const MASKED: [&str; 11] = [
     "/sys/firmware",
 ];
 
-/// More of them, that hosts of virtual machines have.
+/// Masked hardware paths, which hosts of virtual machines have.
 const MASKED_HARDWARE: [&str; 2] =
     ["/sys/devices/virtual/powercap", "/sys/devices/system/cpu/cpu0/thermal_throttle"];
 
@@ -48,31 +46,30 @@ const DEV_ENTRIES: [&str; 12] = [
     "stderr",
 ];
 
-/// Where programs are looked for if the image does not say.
+/// The `PATH` for images that set none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What the specification is made of, besides the configuration.
 pub(crate) struct SpecInputs<'a> {
     pub(crate) pod: &'a PodConfig,
-    /// Its mounts are in mount order, with staged sources and resolved destinations.
+    /// The container's configuration, with mounts in mount order, staged sources and resolved destinations.
     pub(crate) container: &'a ContainerConfig,
     /// Where the root filesystem is mounted.
     pub(crate) root: &'a Path,
     /// The pod's `/dev/shm`.
     pub(crate) shm: &'a Path,
-    /// The container's control group, absolute below the cgroup2 mount.
+    /// The container's cgroup, absolute below the cgroup2 mount.
     pub(crate) cgroup: &'a Path,
     pub(crate) identity: &'a Identity,
     pub(crate) capabilities: &'a BTreeSet<&'static str>,
-    /// Device nodes to be made besides the usual ones.
+    /// Device nodes to create in addition to the default ones.
     pub(crate) nodes: &'a [Node],
-    /// The process namespace to join, in place of a new one.
+    /// The PID namespace to join instead of a new one.
     pub(crate) processes: Option<PathBuf>,
     /// The user namespace to join.
     pub(crate) users: Option<PathBuf>,
 }
 
-/// The whole specification.
+/// Builds the spec.
 pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
     let security = &parts.container.security;
     let mut linux = json!({
@@ -162,7 +159,7 @@ fn process(parts: &SpecInputs<'_>) -> Value {
     let names: Vec<String> = parts.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
     let mut held = names.clone();
     if is_filtered(container) || !deferred_mounts(container).is_empty() {
-        // Lent for loading the filter, and for the deferred mounts.
+        // Granted temporarily, for loading the filter and for the deferred mounts.
         held.push("CAP_SYS_ADMIN".to_owned());
     }
     let cwd = if container.working_dir.is_empty() { "/" } else { container.working_dir.as_str() };
@@ -338,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_to_be_dev_waits_in_the_usual_one_with_what_lies_in_it() {
+    fn volume_at_dev_is_deferred_with_its_nested_mounts() {
         let mount =
             |destination: &str| Mount { destination: destination.to_owned(), ..Mount::default() };
         let mounts = vec![mount("/dev/"), mount("/devices"), mount("/dev/termination-log")];

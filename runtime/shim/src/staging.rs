@@ -1,9 +1,8 @@
-//! Where a container's bind mounts are taken from.
+//! Staging of bind mount sources, including `subPath`.
 //!
-//! What lies in a volume is the work of containers, and they go on changing it while another one is made: a folder that was
-//! looked at may be a link to the node's files a moment later (CVE-2021-25741). So each source is looked up once, by the kernel and
-//! below the volume (`RESOLVE_BENEATH`, openat2(2)), and what was found is bound by its descriptor (open_tree(2)) to a place in the
-//! shim's own folder, which no container sees. libcontainer gets only that place.
+//! Running containers can replace a directory in a volume with a symlink to the node's files at any time (CVE-2021-25741). So each source
+//! is resolved once, with `RESOLVE_BENEATH` (openat2(2)), and bound by descriptor (open_tree(2)) into the shim's private directory.
+//! libcontainer gets only that path.
 
 use std::fs;
 use std::io;
@@ -28,29 +27,25 @@ use crate::pause_process::Namespace;
 use crate::rootfs::{self, RootError};
 use crate::user_namespace::UserNamespace;
 
-/// How often a look-up is repeated that the kernel broke off since something was renamed under it. Whoever renames without a pause
-/// only keeps his own pod from starting.
+/// The retry limit for lookups that a concurrent rename aborts. Constant renaming only keeps the attacker's own pod from starting.
 const LOOKUPS_MAX: usize = 64;
 
-/// Why a mount's source cannot be used.
 #[derive(Debug, Error)]
 pub(crate) enum StagingError {
-    /// It is not there.
     #[error("the source {0:?} does not exist")]
     NoSource(String, #[source] io::Error),
-    /// A link, or dots, lead to somewhere else.
+    /// A symlink or `..` escapes the volume.
     #[error("failed to prepare subPath: it leads out of the volume")]
     Outside,
-    /// There is no such thing in the volume, and it cannot be made.
+    /// The `subPath` does not exist and cannot be created.
     #[error("failed to prepare subPath")]
     SubPath(#[source] io::Error),
-    /// Its file system has no ID-mapped mounts.
-    #[error("cannot show {0:?} to a pod with users of its own")]
+    /// The source's file system does not support ID-mapped mounts.
+    #[error("cannot create an ID-mapped mount of {0:?} for a pod with hostUsers: false")]
     NotShifted(String, #[source] io::Error),
-    /// The layers of an image could not be put together.
+    /// The layers of an image volume could not be mounted.
     #[error(transparent)]
     Layers(#[from] RootError),
-    /// The kernel refused.
     #[error("cannot {action} {}", path.display())]
     Io {
         action: &'static str,
@@ -96,7 +91,7 @@ pub(crate) fn set_attributes(
         .map_err(io::Error::other)
 }
 
-/// Where layers have the owners that the pod is to see: where they are, or beside `point`. An overlay itself cannot be ID-mapped.
+/// The layer directories, ID-mapped beside `point` if the pod has a user namespace. An overlay itself cannot be ID-mapped.
 pub(crate) fn layers(
     layers: &[String],
     point: &Path,
@@ -113,7 +108,7 @@ pub(crate) fn layers(
     layers.iter().enumerate().map(shift).collect()
 }
 
-/// Mounts an image beside `point`, and says where.
+/// Mounts an image beside `point`, and returns the mount point.
 fn stack(
     image: &[String],
     point: &Path,
@@ -123,26 +118,26 @@ fn stack(
     fs::create_dir_all(&whole).map_err(failed("make", &whole))?;
     let mut layers = layers(image, point, users)?;
     if layers.len() == 1 {
-        // overlayfs wants two. The empty folder is one more.
+        // overlayfs needs two lower layers, so add the empty directory.
         layers.push(whole.clone());
     }
     rootfs::mount(&layers, None, &whole)?;
     Ok(whole)
 }
 
-/// Takes away what was staged; the container has mounts of its own by then.
+/// Unmounts the staged sources, once the container has its own mounts.
 pub(crate) fn clear(staged: &Path) {
     for entry in fs::read_dir(staged).into_iter().flatten().flatten() {
-        // One that passes mounts on would pass on their end, too: to the node's own folder.
+        // Make it private first, or a shared mount would propagate the unmount to the node.
         let _ =
             mount_change(entry.path(), MountPropagationFlags::PRIVATE | MountPropagationFlags::REC);
         let _ = unmount(entry.path(), UnmountFlags::DETACH);
     }
 }
 
-/// What is to be mounted, as it is at this moment.
+/// Opens the source of a mount.
 fn find(mount: &Mount) -> Result<OwnedFd, StagingError> {
-    // The path of a volume is the agent's own, or one of the node that the pod's author was allowed to name.
+    // The volume path is trusted: it is the agent's, or a permitted `hostPath`.
     let volume = match open(mount.source.as_str(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
         Err(Errno::NOENT) => {
             return Err(StagingError::NoSource(mount.source.clone(), Errno::NOENT.into()));
@@ -158,7 +153,7 @@ fn find(mount: &Mount) -> Result<OwnedFd, StagingError> {
     })
 }
 
-/// Opens what is at a path in a volume. Folders that are missing are made, as open to others as the volume is.
+/// Opens a path in a volume. Missing directories are created with the volume's mode.
 fn reach(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
     if path.components().any(|part| !matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(Errno::XDEV);
@@ -180,7 +175,7 @@ fn reach(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
     open_below(volume, path, OFlags::PATH)
 }
 
-/// Makes a folder with exactly this mode, whatever the shim's mask is. One that has appeared meanwhile stays as it is.
+/// Creates a directory with this mode, regardless of the umask. An existing one is unchanged.
 fn make(folder: &OwnedFd, name: &Path, mode: Mode) -> Result<(), Errno> {
     match mkdirat(folder, name, mode) {
         Err(Errno::EXIST) => Ok(()),
@@ -204,7 +199,7 @@ fn bind(
 ) -> Result<ConfinedRoot, StagingError> {
     let source = find(mount)?;
     let kind = FileType::from_raw_mode(
-        fstat(&source).map_err(failed("look at the source of", point))?.st_mode,
+        fstat(&source).map_err(failed("stat the source of", point))?.st_mode,
     );
     let made =
         if kind == FileType::Directory { fs::create_dir_all(point) } else { fs::write(point, "") };
@@ -213,7 +208,7 @@ fn bind(
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
-    let tree = open_tree(&source, "", flags).map_err(failed("take the source of", point))?;
+    let tree = open_tree(&source, "", flags).map_err(failed("clone the source of", point))?;
     if let Some(users) = users {
         let shifted = users.shift(&tree, mount.read_only);
         shifted.map_err(|error| StagingError::NotShifted(mount.source.clone(), error))?;
@@ -225,14 +220,14 @@ fn bind(
         .map_err(failed("mount the source of", point))?;
     let content =
         ConfinedRoot::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
-    // The shim's namespace receives what is mounted on the node later, and a bind mount passes that on.
+    // The node's later mounts propagate into the shim's namespace, and a bind mount inherits that.
     let heard_by = match mount.propagation {
         Propagation::Private => MountPropagationFlags::PRIVATE,
         Propagation::HostToContainer => MountPropagationFlags::DOWNSTREAM,
         Propagation::Bidirectional => return Ok(content),
     };
     mount_change(point, heard_by | MountPropagationFlags::REC)
-        .map_err(failed("limit what is passed on to", point))?;
+        .map_err(failed("set the mount propagation of", point))?;
     Ok(content)
 }
 

@@ -1,4 +1,4 @@
-//! Receives the master side of a terminal that libcontainer opens inside a container.
+//! The console socket, which receives the master side of a container's terminal from libcontainer.
 
 use std::fs;
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// Listens in the pod's folder: a container's own, with its name in it, may be too deep for a socket's path.
+    /// Listens in the pod's directory, because a container's directory may be too long for a socket path.
     pub(crate) fn listen(folder: &Path) -> io::Result<Self> {
         let path = folder.join("tty.sock");
         let _ = fs::remove_file(&path);
@@ -47,7 +47,7 @@ impl Drop for Console {
     }
 }
 
-/// The terminal that has been sent by a socket.
+/// Receives a terminal's descriptor from a socket.
 pub(crate) fn receive(stream: &UnixStream) -> io::Result<OwnedFd> {
     stream.set_nonblocking(true)?;
     let mut decoder = Decoder::default();
@@ -55,7 +55,7 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<OwnedFd> {
     Ok(decoder.take_fd().ok_or(io::ErrorKind::UnexpectedEof)?)
 }
 
-/// Sets a terminal's size and lets its programs know.
+/// Sets a terminal's size, which notifies its processes.
 pub(crate) fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
     Ok(tcsetwinsize(terminal, size)?)

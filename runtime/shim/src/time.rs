@@ -1,4 +1,4 @@
-//! The wall clock, and how CRI logs write it.
+//! Wall-clock timestamps for CRI logs.
 
 use podium_shim_protocol::WallTime;
 use rustix::time::{ClockId, clock_gettime};
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_are_the_calendar_s() {
+    fn timestamps_follow_the_gregorian_calendar() {
         assert_eq!(text(0, 0), "1970-01-01T00:00:00.000000000Z");
         assert_eq!(text(951_782_399, 5), "2000-02-28T23:59:59.000000005Z");
         assert_eq!(text(951_782_400, 0), "2000-02-29T00:00:00.000000000Z");

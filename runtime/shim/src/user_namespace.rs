@@ -1,7 +1,7 @@
-//! A pod's user namespace (KEP-127): its root is nobody on the node.
+//! Pod user namespaces (`hostUsers: false`, KEP-127), whose root is unprivileged on the node.
 //!
-//! No file changes its owner for that. Layers and volumes are shown through ID-mapped mounts (mount_setattr(2)), which the shim makes
-//! before libcontainer sees them. The shim stays outside; containers join.
+//! No file is chowned. The shim prepares ID-mapped mounts (mount_setattr(2)) of layers and volumes for libcontainer. Containers join the
+//! namespace, and the shim does not.
 
 use std::fs;
 use std::io;
@@ -19,12 +19,12 @@ use crate::staging;
 #[derive(Debug)]
 pub(crate) struct UserNamespace {
     pub(crate) namespace: Namespace,
-    /// Who the pod's root is on the node.
+    /// The node's ID for the pod's root.
     pub(crate) first_host_id: u32,
 }
 
 impl UserNamespace {
-    /// Gives ids to the new user namespace of a process.
+    /// Writes the ID maps of a process's new user namespace.
     pub(crate) fn map(pid: i32, first_host_id: u32) -> io::Result<Self> {
         for file in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{pid}/{file}"), format!("0 {first_host_id} {POD_IDS}"))?;
@@ -32,20 +32,20 @@ impl UserNamespace {
         Ok(Self { namespace: Namespace::of(pid, "user")?, first_host_id })
     }
 
-    /// Makes mounts that are not attached yet show the pod the owners that are on disk. What is made read-only here, outside of the
-    /// namespace, no capability inside can make writable again.
+    /// ID-maps a detached mount tree, so that the pod sees the on-disk owners. A read-only flag set here cannot be cleared from inside the
+    /// namespace.
     pub(crate) fn shift(&self, tree: &OwnedFd, read_only: bool) -> io::Result<()> {
         let mut flags = MountAttrFlags::MOUNT_ATTR_IDMAP;
         flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);
         staging::set_attributes(tree, flags, true, Some(&self.namespace))
     }
 
-    /// Makes files that belong to the pod's root.
+    /// Runs `make` so that new files belong to the pod's root.
     pub(crate) fn as_root<T>(&self, make: impl FnOnce() -> T) -> io::Result<T> {
         let held = capabilities(None)?;
         let group = setfsgid(Gid::from_raw(self.first_host_id));
         let user = setfsuid(Uid::from_raw(self.first_host_id));
-        // The change has taken away the capabilities that are about files.
+        // Changing the fsuid has cleared the file capabilities.
         let made = set_capabilities(None, held).map(|()| make());
         setfsuid(user);
         setfsgid(group);

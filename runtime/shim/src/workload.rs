@@ -1,5 +1,5 @@
-//! The last steps inside a container before its program runs: deferred mounts in `/dev`, finding the program, loading the filter, and undoing
-//! what the shim did to its own signals.
+//! The last steps inside a container before execve(2): deferred mounts in `/dev`, command lookup, the seccomp filter, and resetting
+//! signals.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -23,21 +23,21 @@ use rustix::thread::{
 use crate::seccomp::Filter;
 use crate::terminal;
 
-/// Begins every message about a program that cannot be run, for the shim to tell this from other failures.
+/// The prefix by which the shim recognizes errors about a command that cannot be executed.
 pub(crate) const CANNOT_EXECUTE: &str = "cannot execute ";
 
-/// How libcontainer runs a container's program.
+/// The libcontainer executor for a container's command.
 #[derive(Clone)]
 pub(crate) struct Workload {
     filter: Option<Filter>,
-    /// What the program finds its terminal to be. Set from inside, for by the time the shim has the master, the program runs.
+    /// The initial terminal size. It is set from inside, because the command is already running when the shim gets the master.
     size: Option<TerminalSize>,
     /// See [`crate::spec::deferred_mounts`].
     deferred_mounts: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Workload {
-    /// With a filter, the process must have been lent CAP_SYS_ADMIN ([`crate::spec`] does that).
+    /// Loading a filter needs CAP_SYS_ADMIN, which [`crate::spec`] grants temporarily.
     pub(crate) fn new(filter: Option<Filter>, size: Option<TerminalSize>) -> Self {
         Self { filter, size, deferred_mounts: Vec::new() }
     }
@@ -67,7 +67,7 @@ impl Executor for Workload {
         if let Some(filter) = &self.filter {
             filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
-        give_back().map_err(|error| refused(format!("cannot give up a capability: {error}")))
+        give_back().map_err(|error| refused(format!("cannot drop a capability: {error}")))
     }
 
     /// The environment is passed to execve(2) instead: libcontainer's map loses its order.
@@ -75,8 +75,7 @@ impl Executor for Workload {
         Ok(())
     }
 
-    /// Becomes the program. By now the process counts as started, so that a failure can only be told on its standard error and by the
-    /// exit codes that shells use.
+    /// Executes the command. The process already counts as started, so failures are reported on standard error and by shell exit codes.
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         if let Some(size) = self.size {
             // A wrong size is no reason not to run.
@@ -129,7 +128,7 @@ impl Invocation {
     }
 }
 
-/// Gives back what was lent for these steps. The bounding set never had it, so no later program can get it again.
+/// Drops the temporary CAP_SYS_ADMIN. It is not in the bounding set, so it cannot be regained.
 fn give_back() -> std::io::Result<()> {
     if !capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN)? {
         let mut sets = capabilities(None)?;

@@ -1,7 +1,7 @@
-//! Where the phases of a boot are in `init`, which has no symbols.
+//! Locator for the boot phase table (`init/src/boot.rs`) in the stripped `init` binary.
 //!
-//! They are a table there (`init/src/boot.rs`). Its pointers are filled in when the program starts, from relocations: so these tell where
-//! the name of each phase is, and where its code.
+//! The table's pointers are filled in from ELF relocations at startup, so the relocations reveal the location of each phase's name and
+//! code.
 
 use std::collections::BTreeMap;
 
@@ -9,24 +9,24 @@ use anyhow::{Context as _, ensure};
 
 use crate::{bytes, elf};
 
-/// The phase that the table begins with.
+/// Name of the first phase in the table.
 const FIRST: &str = "root";
-/// A row is four words: the name, its length, the work, and what hands it over.
+/// A table entry has four words: name pointer, name length, phase function and delegation function.
 const ROW_BYTES: usize = 32;
 const LENGTH_AT: usize = 8;
 const WORK_AT: usize = 16;
-/// `Elf64_Rela`: which word, how, and what it is to point to.
+/// Size of `Elf64_Rela`: offset, type and addend (the pointer's target).
 const RELOCATION_BYTES: usize = 24;
 const TARGET_AT: usize = 16;
 
-/// A row of the table.
+/// An entry in the boot phase table.
 pub(super) struct Phase {
     pub(super) name: String,
-    /// Where in the file its work begins.
+    /// File offset of the phase function.
     pub(super) code: usize,
 }
 
-/// All of them, in order.
+/// Returns all boot phases in order.
 pub(super) fn of(init: &[u8]) -> anyhow::Result<Vec<Phase>> {
     let text = elf::place(init, ".text")?;
     let pointer = |relocation: &[u8]| {
@@ -42,15 +42,15 @@ pub(super) fn of(init: &[u8]) -> anyhow::Result<Vec<Phase>> {
         Some(Phase { name: name.to_owned(), code })
     };
     let first = pointers.keys().find(|at| row(**at).is_some_and(|phase| phase.name == FIRST));
-    let first = *first.context("no table of phases is found")?;
+    let first = *first.context("boot phase table not found in the init binary")?;
     let mut phases: Vec<Phase> = Vec::new();
-    // Behind it may lie another table, of phases that are run once more.
+    // Stop at the first duplicate: the table of phases that are rerun may follow directly.
     for phase in (first..).step_by(ROW_BYTES).map_while(row) {
         if phases.iter().any(|known| known.name == phase.name) {
             break;
         }
         phases.push(phase);
     }
-    ensure!(phases.len() > 1, "the table of phases has another form");
+    ensure!(phases.len() > 1, "the boot phase table has an unexpected layout");
     Ok(phases)
 }

@@ -1,4 +1,4 @@
-//! The shape of `machine:`, but for its network.
+//! YAML schema of the config's `machine:` section, except for networking.
 
 use std::collections::BTreeMap;
 
@@ -6,58 +6,58 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Network;
 
-/// `machine:`
+/// Machine-specific settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Machine {
-    /// A DNS label.
+    /// Hostname, a DNS label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Where a machine that has Podium on no disk puts it.
+    /// Installation target, used if Podium is not yet installed on any disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub install: Option<Install>,
-    /// Where and how STATE is made.
+    /// Location and encryption of the STATE partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<State>,
-    /// More disks, for volumes of the kind `hostPath` and of the class `local`.
+    /// Additional disks for `hostPath` volumes and the `local` StorageClass.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<Storage>,
-    /// Links, addresses and name servers; DHCP on every port if left out.
+    /// Interfaces, addresses and DNS servers. Defaults to DHCP on every NIC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<Network>,
     /// Time servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Time>,
-    /// Kernel parameters, as `vm.swappiness: "10"`.
+    /// Kernel parameters, such as `vm.swappiness: "10"`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
-    /// Kernel modules of the image that are to be loaded.
+    /// Kernel modules to load. They must be included in the image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modules: Vec<String>,
-    /// PEM: authorities that registries are trusted by, beside the public ones.
+    /// PEM CA certificates to trust for registries, in addition to the public roots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates: Option<String>,
-    /// The way to registries.
+    /// HTTP proxy for reaching registries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<Proxy>,
     /// Labels of the Node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Taints of the Node. One that is left out later is not taken away.
+    /// Taints of the Node. Removing a taint here later does not remove it from the Node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
 }
 
-/// `machine.install:`
+/// Installation settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Install {
-    /// Which disks may be taken; the smallest blank one of them is.
+    /// Selector for candidate disks. The smallest blank match is used.
     #[serde(deserialize_with = "null_as_no_disk")]
     pub disk: Disk,
-    /// Take the disk although it holds data. It must be the only one that is meant.
+    /// Overwrite the disk even if it holds data. The selector must match exactly one disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wipe: Option<bool>,
     /// The URL of the image, for a machine that boots over the network and fetches its config.
@@ -65,27 +65,27 @@ pub struct Install {
     pub image: Option<String>,
 }
 
-/// Which disks are meant: those of which all is true that is said. `{}` means all.
+/// Disk selector. A disk must match every field that is set; `{}` matches all disks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Disk {
-    /// As `/dev/sda` or `/dev/nvme*`.
+    /// Device path, such as `/dev/sda` or `/dev/nvme*`.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// As `Samsung SSD*`.
+    /// Disk model, such as `Samsung SSD*`.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// As on its sticker; `*` may stand for any letters.
+    /// Serial number, as printed on the disk. `*` matches any characters.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// `hdd`, `ssd` or `nvme`.
+    /// Disk type: `hdd`, `ssd` or `nvme`.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// As `200GB` or `1TiB`.
+    /// Minimum size, such as `200GB` or `1TiB`.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub min_size: Option<String>,
-    /// As `200GB` or `1TiB`.
+    /// Maximum size, such as `200GB` or `1TiB`.
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub max_size: Option<String>,
 }
@@ -101,63 +101,63 @@ fn null_as_no_disk<'de, D: Deserializer<'de>>(value: D) -> Result<Disk, D::Error
     Ok(Option::deserialize(value)?.unwrap_or_else(none))
 }
 
-/// `machine.state:`
+/// Settings of the STATE partition, which holds the machine's persistent data.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct State {
-    /// A whole disk, as `/dev/vda`, for a machine that is started without firmware.
+    /// A whole disk, such as `/dev/vda`, for a machine that boots without firmware.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<String>,
-    /// Encrypt STATE when it is made.
+    /// Encrypt STATE when it is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
 }
 
-/// `machine.state.encryption:`
+/// Encryption settings of the STATE partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Encryption {
     /// The public key that `podium machine recovery-key` prints.
     pub recovery_key: String,
-    /// Whether the TPM opens STATE; true if left out. Otherwise every boot waits for `podium machine unlock`.
+    /// Unlock STATE with the TPM. Defaults to true. If false, every boot waits for `podium machine unlock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tpm: Option<bool>,
 }
 
-/// One of `machine.disks:`
+/// An additional data disk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Storage {
-    /// A DNS label of at most 36 letters: the disk is mounted as `/var/mnt/<name>`.
+    /// A DNS label of at most 36 characters. The disk is mounted at `/var/mnt/<name>`.
     pub name: String,
-    /// Which blank disks may be taken for it.
+    /// Selector for the blank disks that may be used.
     #[serde(deserialize_with = "null_as_no_disk")]
     pub disk: Disk,
-    /// New volumes of the class `local` lie here, and no longer on STATE.
+    /// Create new volumes of the `local` StorageClass on this disk instead of STATE.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<bool>,
 }
 
-/// `machine.time:`
+/// Time synchronization settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Time {
-    /// Names or addresses.
+    /// Hostnames or IP addresses of NTP servers.
     pub servers: Vec<String>,
 }
 
-/// `machine.proxy:`
+/// HTTP proxy settings.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Proxy {
-    /// `http://[name:password@]host:port`.
+    /// Proxy URL: `http://[name:password@]host:port`.
     pub url: String,
-    /// Hosts, domains and networks that are asked directly.
+    /// Hosts, domains and networks that bypass the proxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<String>,
 }
@@ -168,14 +168,14 @@ impl std::fmt::Debug for Proxy {
     }
 }
 
-/// One of `machine.taints:`
+/// A Node taint.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Taint {
-    /// As of a label.
+    /// Taint key, with the syntax of a label key.
     pub key: String,
-    /// As of a label.
+    /// Taint value, with the syntax of a label value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.

@@ -1,115 +1,115 @@
-//! The shape of `machine.network:`.
+//! YAML schema of the config's `machine.network:` section.
 
 use serde::{Deserialize, Serialize};
 
-/// `machine.network:` one link in short, or `links`.
+/// Network settings: either the short form for one interface, or `links`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Network {
-    /// Ask a DHCP server on every port.
+    /// Use DHCP on every NIC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dhcp: Option<bool>,
-    /// Which port the fixed address belongs to, as `eth0`.
+    /// Interface for the static address, such as `eth0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
-    /// A fixed address, as `10.0.2.15/24`.
+    /// Static address, such as `10.0.2.15/24`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The default router.
+    /// Default gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
-    /// DNS servers; those that DHCP names if left out.
+    /// DNS servers. Defaults to those from DHCP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
-    /// Several links, bonds and VLANs, in the order in which their routes win.
+    /// Interfaces, bonds and VLANs, in order of route priority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<Link>,
 }
 
-/// One of `machine.network.links:` with one of `match`, `bond` and `vlan`.
+/// A network interface. Set exactly one of `match`, `bond` and `vlan`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Link {
-    /// What a bond or a VLAN is called, or by what a VLAN names this link.
+    /// Name of the bond or VLAN, or the name by which a VLAN refers to this link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The first port that is meant.
+    /// NIC selector. The first matching NIC is used.
     #[serde(default, rename = "match", skip_serializing_if = "Option::is_none")]
     pub port: Option<Port>,
-    /// Several ports as one link.
+    /// Bond several NICs into one link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bond: Option<Bond>,
-    /// The frames of an earlier link that have a tag.
+    /// A tagged VLAN on a link listed earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<Vlan>,
-    /// Ask a DHCP server.
+    /// Use DHCP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dhcp: Option<bool>,
-    /// Fixed addresses, as `10.0.2.15/24`.
+    /// Static addresses, such as `10.0.2.15/24`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// The default router.
+    /// Default gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
-    /// More networks that are reached through it.
+    /// Static routes through this link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-    /// Its largest packet, in bytes.
+    /// MTU in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
 }
 
-/// Which ports are meant: those of which all is true that is said. `*` may stand for any letters.
+/// NIC selector. A NIC must match every field that is set. `*` matches any characters.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Port {
-    /// As `eth0`; the kernel may count otherwise at the next boot.
+    /// Interface name, such as `eth0`. The kernel's numbering may change between boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// As `52:54:00:12:34:56`.
+    /// MAC address, such as `52:54:00:12:34:56`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// As `ixgbe`.
+    /// Kernel driver, such as `ixgbe`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<String>,
-    /// As `0000:03:00.1`.
+    /// PCI address, such as `0000:03:00.1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pci: Option<String>,
 }
 
-/// `machine.network.links[].bond:`
+/// Bond settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Bond {
     /// `active-backup`, `802.3ad` or `balance-xor`.
     pub mode: String,
-    /// All ports that one of these means.
+    /// NIC selectors. Every NIC that matches one of them joins the bond.
     pub links: Vec<Port>,
 }
 
-/// `machine.network.links[].vlan:`
+/// VLAN settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Vlan {
-    /// 1 to 4094.
+    /// VLAN ID, from 1 to 4094.
     pub id: u16,
     /// The `name` of an earlier link.
     pub link: String,
 }
 
-/// One of `machine.network.links[].routes:`
+/// A static route.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Route {
-    /// A network, as `10.8.0.0/16`.
+    /// Destination network, such as `10.8.0.0/16`.
     pub to: String,
-    /// Its router; left out if the network is on the link itself.
+    /// Next hop. Omit it for an on-link network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
 }

@@ -1,10 +1,10 @@
-//! What a server's config says beside that of a virtual machine, how it may change, and its schema.
+//! Tests of bare-metal config settings, config changes and the JSON schema.
 
 use super::{GOOD, problems};
 use crate::config::{MachineConfig, decode, diff, document};
 use crate::hardware::{Drive, DriveKind, NetworkPort};
 
-/// The example's cluster, and this behind it.
+/// Returns the example's cluster section with the given YAML appended.
 pub(super) fn with(rest: &str) -> String {
     format!("{}{rest}\n", GOOD.split("machine:").next().expect("a cluster"))
 }
@@ -14,7 +14,7 @@ pub(super) fn config(rest: &str) -> MachineConfig {
 }
 
 #[test]
-fn ports_belong_to_the_first_link_that_means_them() {
+fn nic_is_assigned_to_first_matching_link() {
     let links = "machine: {network: {links: [
         {match: {mac: '52:54:00:AA:*'}, dhcp: true},
         {name: bond0, bond: {mode: 802.3ad, links: [{driver: ixgbe}, {pci: '0000:05:*'}]}},
@@ -35,11 +35,11 @@ fn ports_belong_to_the_first_link_that_means_them() {
     assert_eq!(assigned, ["eth1", "eth0eth2", ""]);
     assert_eq!(network.lack(&ports), None);
     let lack = network.lack(&ports[1..2]).expect("the bond has none");
-    assert!(lack.starts_with("machine.network.links[1]: means no port; there are eth1 (mac"));
+    assert!(lack.starts_with("machine.network.links[1]: matches no NIC; available: eth1 (mac"));
 }
 
 #[test]
-fn a_disk_is_meant_if_all_that_is_said_is_true() {
+fn disk_selector_requires_all_fields_to_match() {
     let drive = Drive {
         path: "/dev/sdb".to_owned(),
         bytes: 480_103_981_056,
@@ -63,7 +63,7 @@ fn a_disk_is_meant_if_all_that_is_said_is_true() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_named() {
+fn invalid_machine_settings_name_the_field() {
     let link = |link: &str| format!("network: {{links: [{{dhcp: true, {link}}}]}}");
     for (machine, field) in [
         (link("name: b, bond: {mode: 802.3ad, links: []}"), "network.links[0].bond.links"),
@@ -95,7 +95,7 @@ fn what_cannot_be_meant_is_named() {
 }
 
 #[test]
-fn what_older_programs_refuse_raises_the_level() {
+fn newer_machine_fields_raise_config_level() {
     assert_eq!(decode(GOOD).expect("a good document").level, 1);
     assert_eq!(config("  podSecurity: baseline").level, 2);
     for newer in [
@@ -109,7 +109,7 @@ fn what_older_programs_refuse_raises_the_level() {
 }
 
 #[test]
-fn a_member_stays_the_same_machine_of_the_same_cluster() {
+fn diff_rejects_machine_or_cluster_identity_change() {
     let old = config("");
     let new = config("machine: {hostname: n1, sysctls: {vm.swappiness: 10}}");
     assert_eq!(new.machine.sysctls["vm/swappiness"], "10");
@@ -121,7 +121,7 @@ fn a_member_stays_the_same_machine_of_the_same_cluster() {
 }
 
 #[test]
-fn a_newcomer_is_told_to_join_as_a_worker_and_to_boot_nobody() {
+fn netboot_client_config_is_worker_without_netboot() {
     let own = with(
         "  voterToken: AQECAwQFBgcICQoLDA0ODw
 machine: {labels: {first: 'yes'}}
@@ -138,7 +138,7 @@ netboot: {machine: {install: {disk: {kind: nvme}}}}",
 }
 
 #[test]
-fn a_token_to_join_by_is_for_who_forms_no_cluster() {
+fn join_token_requires_expect_zero() {
     let token = "  joinToken: AQECAwQFBgcICQoLDA0ODw";
     let mut document: document::Document = serde_saphyr::from_str(&with(token)).expect("YAML");
     let mut read = |expect| {
@@ -150,7 +150,7 @@ fn a_token_to_join_by_is_for_who_forms_no_cluster() {
 }
 
 #[test]
-fn a_rule_for_signatures_that_would_fit_no_image_or_ask_for_nothing_is_refused() {
+fn unmatchable_or_empty_signature_rule_is_rejected() {
     let key = "MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==";
     let keys =
         format!(r#"keys: ["-----BEGIN PUBLIC KEY-----\n{key}\n-----END PUBLIC KEY-----\n"]"#);
@@ -172,7 +172,7 @@ fn a_rule_for_signatures_that_would_fit_no_image_or_ask_for_nothing_is_refused()
 }
 
 #[test]
-fn the_schema_for_editors_is_that_of_the_document() {
+fn json_schema_matches_document_types() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/machine-config.schema.json");
     let schema = schemars::schema_for!(document::Document);
     let made = serde_json::to_string_pretty(&schema).expect("JSON") + "\n";

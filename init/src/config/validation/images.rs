@@ -1,4 +1,4 @@
-//! `imageSignatures`: who has to have signed which images.
+//! Validation of the `imageSignatures` rules in the machine config.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ impl Validator<'_> {
                 let rule = "must be *, a registry as docker.io, or a path in one as docker.io/library, without a tag";
                 self.problem(field("images"), format!("{rule}, found {images:?}"));
             } else if !seen.insert(images.clone()) {
-                let reason = format!("{images} is listed twice: put its keys together");
+                let reason = format!("{images} is listed twice: merge its keys into one entry");
                 self.problem(field("images"), reason);
             }
             if rule.keys.is_empty() != rule.unsigned.unwrap_or_default() {
@@ -33,7 +33,7 @@ impl Validator<'_> {
                     Some(key) => keys.push(key),
                     None => self.problem(
                         field(&format!("keys[{number}]")),
-                        "is not one public key of ECDSA P-256 in PEM, as in cosign.pub",
+                        "must be a single PEM-encoded ECDSA P-256 public key, as in cosign.pub",
                     ),
                 }
             }
@@ -43,7 +43,7 @@ impl Validator<'_> {
     }
 }
 
-/// What references never begin with once they are written in full would be a rule for no image, and nobody would notice.
+/// Returns true if a fully qualified image reference can start with this text. Any other rule would silently match nothing.
 fn is_prefix(text: &str) -> bool {
     let mut parts = text.split('/');
     let host = parts.next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The checks of `machine:`, but for its network. `at` is the path of what is checked.
+//! Validation of the config's `machine:` section, except for networking. `at` is the path of the field being validated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +9,14 @@ use super::Validator;
 use crate::config::{Encryption, Install, Machine, Proxy, Storage, Taint, document};
 use crate::sealing;
 
-/// A partition's name has no more.
+/// Maximum length of a GPT partition name.
 const STORAGE_NAME_MAX: usize = 36;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
-/// Of Kubernetes' own labels, those that a node may give itself (`NodeRestriction`) and has not got already.
+/// Kubernetes labels that `NodeRestriction` lets a node set on itself and that are not set automatically.
 const OWN_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 const OWN_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// Whether it says anything that programs before level 3 refuse.
+/// Returns true if the section uses settings that releases before level 3 reject.
 pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
     let state = |it: &document::State| it.encryption.is_some() || it.disk.is_none();
     let network = |it: &document::Network| {
@@ -71,7 +71,7 @@ impl Validator<'_> {
         }
     }
 
-    /// `netboot.machine`, which is for many.
+    /// Validates `netboot.machine`, which all network-booted machines share.
     pub(super) fn newcomers(&mut self, machine: document::Machine) -> Machine {
         let machine = self.machine("netboot.machine", machine);
         if machine.install.is_none() {
@@ -81,12 +81,12 @@ impl Validator<'_> {
             );
         }
         if machine.hostname.is_some() {
-            self.problem("netboot.machine.hostname", "would be the name of all of them");
+            self.problem("netboot.machine.hostname", "must not be set: every network-booted machine would get the same hostname");
         }
         if machine.network.links.iter().any(|link| !link.addressing.addresses.is_empty()) {
             self.problem(
                 "netboot.machine.network",
-                "has a fixed address, which all of them would have",
+                "must not have a static address: every network-booted machine would get the same one",
             );
         }
         machine
@@ -105,9 +105,9 @@ impl Validator<'_> {
 
     fn state_disk(&mut self, at: &str, disk: &str, installs: bool) {
         if !disk.starts_with("/dev/") || disk.contains("..") || disk.len() <= "/dev/".len() {
-            self.problem(at, format!("must be a disk as /dev/vda, found {disk:?}"));
+            self.problem(at, format!("must be a disk path such as /dev/vda, found {disk:?}"));
         } else if installs {
-            self.problem(at, "must be left out: STATE is on the disk of `install`");
+            self.problem(at, "must not be set together with `install`: STATE is created on the installation disk");
         } else {
             self.device_path(at, disk);
         }
@@ -118,7 +118,7 @@ impl Validator<'_> {
         let key = STANDARD.decode(text).ok().and_then(|it| it.try_into().ok());
         let key = key.filter(|key| !sealing::is_weak(*key));
         if key.is_none() {
-            let reason = "is not what `podium machine recovery-key` prints";
+            let reason = "must be a public key printed by `podium machine recovery-key`";
             self.problem(format!("{at}.recoveryKey"), reason);
         }
         Encryption { recovery_key: key.unwrap_or_default(), tpm: encryption.tpm != Some(false) }
@@ -130,7 +130,7 @@ impl Validator<'_> {
             let field = format!("{at}[{number}].name");
             self.label(&field, &name);
             if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
-                let reason = format!("must be no other's, and at most {STORAGE_NAME_MAX} letters");
+                let reason = format!("must be unique and at most {STORAGE_NAME_MAX} characters long");
                 self.problem(field, reason);
             }
             let disk = self.drives(&format!("{at}[{number}].disk"), disk);
@@ -139,7 +139,7 @@ impl Validator<'_> {
         disks.into_iter().enumerate().map(check).collect()
     }
 
-    /// As sysctl(8) has it, a `/` in a name stands for a dot in a file's: `net.ipv4.conf.bond0/20.rp_filter`.
+    /// Converts sysctl names to paths. As in sysctl(8), a `/` in a name stands for a dot in the path: `net.ipv4.conf.bond0/20.rp_filter`.
     fn sysctls(&mut self, at: &str, all: BTreeMap<String, String>) -> BTreeMap<String, String> {
         let is_word = |word: &str| {
             word.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -147,7 +147,7 @@ impl Validator<'_> {
         };
         let file = |(name, value): (String, String)| {
             if !name.split('.').all(is_word) {
-                self.problem(format!("{at}.{name}"), "is no name as vm.swappiness");
+                self.problem(format!("{at}.{name}"), "must be a sysctl name such as vm.swappiness");
             }
             let words: Vec<String> = name.split('.').map(|word| word.replace('/', ".")).collect();
             (words.join("/"), value)
@@ -155,7 +155,7 @@ impl Validator<'_> {
         all.into_iter().map(file).collect()
     }
 
-    /// The reason never repeats the URL, in which a password may be.
+    /// Validates the proxy. Errors never include the URL, which may contain a password.
     fn proxy(&mut self, at: &str, proxy: document::Proxy) -> Proxy {
         let host = proxy.url.strip_prefix("http://").or(proxy.url.strip_prefix("https://"));
         if host.is_none_or(|host| host.is_empty() || !host.chars().all(|c| c.is_ascii_graphic())) {
@@ -175,7 +175,7 @@ impl Validator<'_> {
             let within = |of: &str| domain == of || domain.ends_with(&format!(".{of}"));
             let is_own = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
             if !is_own && (within("kubernetes.io") || within("k8s.io")) {
-                self.problem(field, "is an administrator's to give: use `kubectl label node`");
+                self.problem(field, "is a label that only an administrator may set: use `kubectl label node`");
             }
         }
     }
@@ -193,7 +193,7 @@ impl Validator<'_> {
         taints.into_iter().enumerate().map(check).collect()
     }
 
-    /// What the API would refuse would keep the Node from being written.
+    /// Validates label syntax early, because an invalid label or taint would make the API server reject the Node.
     fn key_and_value(&mut self, at: &str, key: &str, value: &str) {
         let is_name = |text: &str, inside: &str| {
             let edge = |c: char| c.is_ascii_alphanumeric();

@@ -1,4 +1,4 @@
-//! The checks of `machine.network:`. `at` is the path of what is checked.
+//! Validation of the config's `machine.network:` section. `at` is the path of the field being validated.
 
 use std::net::IpAddr;
 
@@ -8,9 +8,9 @@ use podium_link::routes::StaticRoute;
 use super::Validator;
 use crate::config::{Addressing, Cidr, Link, LinkKind, Network, PortMatch, document};
 
-/// The kernel's longest name of a link.
+/// The kernel's maximum interface name length.
 const NAME_MAX: usize = 15;
-/// What IPv6 needs, with room for a tunnel; and the largest frames of switches.
+/// From the IPv6 minimum plus tunnel overhead to the largest jumbo frame of switches.
 const MTU: [u32; 2] = [1360, 9216];
 
 impl Validator<'_> {
@@ -21,7 +21,7 @@ impl Validator<'_> {
         } else if network.dhcp.is_some()
             || [&network.link, &network.address, &network.gateway].iter().any(|it| it.is_some())
         {
-            self.problem(at, "has links: dhcp, address and gateway belong to one of them");
+            self.problem(at, "cannot combine links with dhcp, link, address or gateway: set them on an entry of links");
         }
         for (number, link) in network.links.into_iter().enumerate() {
             let link = self.link(&format!("{at}.links[{number}]"), link, &links);
@@ -29,7 +29,7 @@ impl Validator<'_> {
         }
         let is_addressed = |it: &Link| it.addressing.dhcp || !it.addressing.addresses.is_empty();
         if !links.is_empty() && !links.iter().any(is_addressed) && self.problems.is_empty() {
-            self.problem(format!("{at}.links"), "none has dhcp: true or addresses");
+            self.problem(format!("{at}.links"), "at least one link needs dhcp: true or addresses");
         }
         Network {
             links,
@@ -37,7 +37,7 @@ impl Validator<'_> {
         }
     }
 
-    /// The one link with a fixed address, if there is one.
+    /// Validates the single-interface short form, and returns its link if it has a static address.
     fn short_form(&mut self, at: &str, network: &document::Network) -> Option<Link> {
         match (network.dhcp, network.address.is_some()) {
             (Some(true), true) => {
@@ -48,7 +48,7 @@ impl Validator<'_> {
             (Some(true), false) | (Some(false) | None, true) => {}
         }
         if network.address.is_none() && (network.gateway.is_some() || network.link.is_some()) {
-            self.problem(at, "link and gateway belong to a fixed address");
+            self.problem(at, "link and gateway require a static address");
         }
         let address = self.own_address(&format!("{at}.address"), network.address.as_ref()?);
         let addressing = Addressing {
@@ -69,7 +69,7 @@ impl Validator<'_> {
             let rule = format!("must be at most {NAME_MAX} letters, digits, '-', '_' and '.'");
             self.problem(format!("{at}.name"), format!("{rule}, found {name:?}"));
         } else if !name.is_empty() && before.iter().any(|other| other.name == name) {
-            self.problem(format!("{at}.name"), format!("{name} is another link's"));
+            self.problem(format!("{at}.name"), format!("{name} is already the name of another link"));
         }
         let addressing = self.addressing(at, &link);
         let kind = match (link.port, link.bond, link.vlan) {
@@ -136,7 +136,7 @@ impl Validator<'_> {
             route.via.as_ref().and_then(|via| self.router(&format!("{at}.via"), via));
         let destination: Cidr = self.parsed(&format!("{at}.to"), &route.to)?;
         if router.is_some_and(|router| router.is_ipv4() != destination.address.is_ipv4()) {
-            self.problem(at, "has IPv4 on one side and IPv6 on the other");
+            self.problem(at, "mixes IPv4 and IPv6: to and via must be in the same address family");
         }
         Some(StaticRoute { destination, router })
     }
@@ -144,7 +144,7 @@ impl Validator<'_> {
     /// An address of this machine, with its prefix length.
     fn own_address(&mut self, at: &str, text: &str) -> Option<Cidr> {
         let cidr: Cidr = self.parsed(at, text)?;
-        // In a /31 or /32 every address is a host's (RFC 3021).
+        // In a /31 or /32, every address is a host address (RFC 3021).
         let is_network =
             cidr.address.is_ipv4() && cidr.prefix_length < 31 && cidr.network() == cidr;
         if is_network || cidr.address.is_unspecified() || cidr.address.is_multicast() {

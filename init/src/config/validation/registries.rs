@@ -1,4 +1,4 @@
-//! Checks of `registries:`.
+//! Validation of the config's `registries:` section.
 
 use super::Validator;
 use crate::config::{Credential, Mirror, Registry, document};
@@ -27,7 +27,7 @@ impl Validator<'_> {
             if !seen.insert(registry.host.clone()) {
                 self.problem(
                     &field,
-                    format!("{} is listed twice: put its mirrors together", registry.host),
+                    format!("{} is listed twice: merge its mirrors into one entry", registry.host),
                 );
             }
             let mut mirrors = Vec::new();

@@ -1,10 +1,10 @@
-//! Checks of the selectors for disks and network ports.
+//! Validation of disk and NIC selectors in the machine config.
 
 use super::Validator;
 use crate::config::{DriveMatch, PortMatch, document, notation};
 use crate::hardware::DriveKind;
 
-/// The size units that programs before level 6 read, after a whole number.
+/// The size units that releases before level 6 accept, and only after an integer.
 const LEVEL_3_UNITS: [&str; 6] = ["MB", "GB", "TB", "MiB", "GiB", "TiB"];
 
 impl Validator<'_> {

@@ -22,7 +22,7 @@ const RECORDS_MAX: usize = 2048;
 
 #[derive(Default)]
 struct Log {
-    /// With their timestamps in microseconds, which increase strictly: readers resume by them.
+    /// Records with strictly increasing timestamps in microseconds, which readers use as a cursor.
     records: Mutex<VecDeque<(u128, String)>>,
     appended: Condvar,
 }

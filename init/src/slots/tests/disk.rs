@@ -1,4 +1,4 @@
-//! A disk of which copies cost nothing, and what a power cut leaves of it.
+//! Copy-on-write test disk that simulates power loss.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -8,7 +8,7 @@ use super::super::fat32::ReadAt;
 use super::super::plan::Step;
 
 const SECTOR: usize = 512;
-/// So many writes can be lost or not in all ways; of more, those at the beginning or at the end.
+/// Up to this many unsynced writes, every subset is tested. Beyond that, only prefixes and suffixes are.
 const CHOICES_MAX: usize = 4;
 
 pub(super) type Sectors = Vec<(u64, Vec<u8>)>;
@@ -42,7 +42,7 @@ impl Disk {
         bytes
     }
 
-    /// The disk after a cut, with some of these writes and without others.
+    /// Returns the disk states in which a subset of these writes survived.
     pub(super) fn choices(&self, writes: &[(u64, Vec<u8>)]) -> Vec<Self> {
         let count = writes.len();
         let some: Vec<Sectors> = if count <= CHOICES_MAX {
@@ -63,7 +63,7 @@ impl Disk {
         some.iter().map(with).collect()
     }
 
-    /// What cuts leave of these steps: whatever was written since the last sync is there or not, sector by sector.
+    /// Returns the states that a power loss during these steps can leave. Each sector written since the last sync may be lost.
     pub(super) fn cuts(&self, steps: &[Step], image: &[u8]) -> Vec<Self> {
         let mut left = Vec::new();
         let mut disk = self.clone();
@@ -96,7 +96,7 @@ impl Disk {
         fatfs::FileSystem::new(head, fatfs::FsOptions::new()).expect("fatfs reads it")
     }
 
-    /// A file, as `fatfs` reads it.
+    /// Reads a file with `fatfs`.
     pub(super) fn read(&self, path: &str) -> Vec<u8> {
         let volume = self.volume();
         let mut bytes = Vec::new();
@@ -105,7 +105,7 @@ impl Disk {
         bytes
     }
 
-    /// The names in a folder, and what is behind them: nothing if it cannot be read.
+    /// Returns a directory's file names and contents. Unreadable files are empty.
     pub(super) fn files(&self, folder: &str) -> BTreeMap<String, Vec<u8>> {
         let volume = self.volume();
         let folder = volume.root_dir().open_dir(folder).expect("a folder");
@@ -122,7 +122,7 @@ impl Disk {
         found
     }
 
-    /// These files are as they were.
+    /// Asserts that the files have the given contents.
     pub(super) fn judge(&self, files: &[(&str, &[u8])]) {
         for (path, contents) in files {
             assert_eq!(self.read(path), *contents, "{path}");
@@ -168,7 +168,7 @@ impl ReadAt for Disk {
     }
 }
 
-/// What `fatfs` reads and writes by. Its writes are its own.
+/// I/O adapter for `fatfs`. Writes go to a private copy of the disk.
 struct DiskCursor {
     disk: Disk,
     at: u64,

@@ -1,6 +1,6 @@
-//! systemd-boot 252 on EDK2's FAT driver, as far as slots are concerned: which image it starts, and how it counts.
+//! Model of image selection and boot counting in systemd-boot 252 on EDK2's FAT driver.
 //!
-//! Of two names for one thing the loader knows nothing: a name that is taken keeps it from counting.
+//! The boot manager is unaware that a file may have two names. If the target name of a rename exists, the boot is not counted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use super::{Manifest, OsImageId, image};
 
 const SECTOR_ENTRIES: usize = 16;
 
-/// A boot.
+/// Result of a simulated boot.
 pub(super) struct Boot {
     pub(super) image: OsImageId,
-    /// What the firmware writes while it counts, in no order that could be relied on.
+    /// Sectors that the firmware writes for boot counting, in no guaranteed order.
     pub(super) counted: Sectors,
 }
 
@@ -23,7 +23,7 @@ pub(super) struct Boot {
 struct BootEntry {
     name: String,
     image: OsImageId,
-    /// How often it may still be tried, and was.
+    /// Remaining and used boot attempts.
     tries: Option<(u16, u16)>,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn names(disk: &Disk) -> BTreeMap<String, Vec<u8>> {
     disk.files("EFI/Linux")
 }
 
-/// Starts an image: the one that is named, or the newest with tries left. None: there is only the firmware's menu.
+/// Boots the one-shot image, or else the newest with attempts left. Returns `None` if nothing is bootable.
 pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
     let mut found: Vec<BootEntry> = names(disk).iter().filter_map(|it| read(it.0, it.1)).collect();
     found.sort_by_key(|it| {
@@ -49,7 +49,7 @@ pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
     Some(Boot { image: chosen.image, counted: counted.unwrap_or_default() })
 }
 
-/// What is at an image's end says what it is. One that cannot be read is passed by.
+/// Identifies an image by the os-release at its end. Unreadable images are skipped.
 fn read(name: &str, contents: &[u8]) -> Option<BootEntry> {
     let text = String::from_utf8_lossy(contents);
     let (_, version) = text.rsplit_once("IMAGE_VERSION=")?;
@@ -63,7 +63,7 @@ fn read(name: &str, contents: &[u8]) -> Option<BootEntry> {
     Some(BootEntry { name: name.to_owned(), image: id, tries: counter })
 }
 
-/// Removes the old name, and puts the new one behind all others.
+/// Removes the old directory entry and appends the new one after all others.
 fn rename(disk: &Disk, from: &str, to: &str) -> Sectors {
     let volume = Volume::read(disk).expect("a volume");
     let folder = volume.folder("EFI/Linux").expect("the folder");

@@ -1,6 +1,6 @@
-//! Where the gateway is reached: at the nodes' own addresses, or at those of a Service of the type LoadBalancer that leads to them.
+//! Gateway addresses for Ingress and Gateway status: the node addresses, or those of a LoadBalancer Service that targets the nodes.
 //!
-//! Such a Service stands in `kube-system`, has the label [`SERVES`] and no selector. Its endpoints are the nodes that are Ready.
+//! Such a Service is in `kube-system`, has the label [`SERVES`] and has no selector. Its endpoints are the Ready nodes.
 
 use std::net::IpAddr;
 
@@ -14,12 +14,12 @@ use crate::Cluster;
 use crate::builder::{items, text};
 
 const SERVES: &str = "gateway.podium.dev/serves";
-/// As many as the status of a Gateway holds.
+/// Maximum number of addresses in a Gateway's status.
 const ADDRESSES_MAX: usize = 16;
-/// As many as a slice holds.
+/// Maximum number of endpoints in an EndpointSlice.
 const ENDPOINTS_MAX: usize = 1000;
 
-/// The addresses or names to be told; and the steps that make those Services lead to the nodes.
+/// Returns the IP addresses or hostnames to publish, and adds the steps that point the gateway's Services at the nodes.
 pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
     let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
     let mut nodes = cluster.list(&NODES, None);

@@ -1,4 +1,4 @@
-//! The table while it is made, and what objects refer to: Services and certificates.
+//! Route table builder. Also resolves references to Services and TLS certificates.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,13 @@ use crate::quota::{self, TableQuota};
 use crate::virtual_hosts::{Entry, Listener};
 use crate::{Cluster, ServicePort};
 
-/// Why something is not as its author wants: a reason of Gateway API, and words for people.
+/// A Gateway API condition reason and a human-readable message.
 pub(crate) type RouteProblem = (&'static str, String);
 
-/// Which Secrets hold a certificate that can be used, as of which version: a key takes a millisecond to read.
+/// Certificate validation results by Secret and resource version. Cached because parsing a key takes a millisecond.
 #[derive(Debug, Default)]
 pub struct CertificateCache(BTreeMap<ObjectKey, (String, Result<(), String>)>);
 
-/// See the module.
 pub(crate) struct TableBuilder<'a> {
     pub(crate) cluster: &'a dyn Cluster,
     pub(crate) charter: &'a GatewayScope,
@@ -39,11 +38,11 @@ pub(crate) struct TableBuilder<'a> {
     seen: ResolvedRefs,
 }
 
-/// What was referred to. Each is read once: a thousand rules may name one object of a megabyte.
+/// Cache of resolved references. Each object is read once, because a thousand rules may refer to the same 1 MB object.
 #[derive(Default)]
 struct ResolvedRefs {
     certificates: BTreeMap<ObjectKey, Result<usize, String>>,
-    /// Their types and ports.
+    /// The type and ports of each Service.
     services: BTreeMap<ObjectKey, Option<Value>>,
 }
 
@@ -76,38 +75,38 @@ impl<'a> TableBuilder<'a> {
         all
     }
 
-    /// Gives its place.
+    /// Adds an action to the table and returns its index.
     pub(crate) fn add_action(&mut self, action: Action) -> usize {
         self.table.actions.push(action);
         self.table.actions.len() - 1
     }
 
-    /// Gives its place.
+    /// Adds a rule to the table and returns its index.
     pub(crate) fn add_rule(&mut self, conditions: Vec<Condition>, action: usize) -> usize {
         self.table.rules.push(Rule { conditions, action });
         self.table.rules.len() - 1
     }
 
-    /// The port of a Service that has this number or name.
+    /// Resolves a Service port, given by number or name, to a backend.
     pub(crate) fn backend(
         &mut self,
         key: &ObjectKey,
         port: &Value,
     ) -> Result<Backend, RouteProblem> {
         let name = format!("{}/{}", key.namespace, key.name);
-        let missing = |what: String| ("BackendNotFound", format!("the Service {name} {what}"));
+        let missing = |what: String| ("BackendNotFound", format!("backend Service {name} {what}"));
         let brief = |it: Value| json!({"type": it["spec"]["type"], "ports": it["spec"]["ports"]});
         let (cluster, known) = (self.cluster, self.seen.services.entry(key.clone()));
         let service = known.or_insert_with(|| cluster.get(key).map(brief)).as_ref();
         let service = service.ok_or_else(|| missing("does not exist".into()))?;
         if service["type"] == "ExternalName" {
-            return Err(missing("is of the type ExternalName, which has no endpoints".into()));
+            return Err(missing("has type ExternalName, which has no endpoints".into()));
         }
         let field = if port.is_string() { "name" } else { "port" };
         let is_tcp = |it: &&Value| it["protocol"].as_str().is_none_or(|it| it == "TCP");
         let mut ports = items(service, "ports").iter().filter(is_tcp);
         let found = ports.find(|it| it[field] == *port);
-        let found = found.ok_or_else(|| missing(format!("has no port {port} of TCP")))?;
+        let found = found.ok_or_else(|| missing(format!("has no TCP port {port}")))?;
         let protocol = found["appProtocol"].as_str().unwrap_or_default();
         let is_http2 = matches!(protocol, "kubernetes.io/h2c" | "h2c" | "grpc");
         let name = format!("{name}:{}", found["port"]);
@@ -116,7 +115,8 @@ impl<'a> TableBuilder<'a> {
         Ok(Backend { name, is_http2 })
     }
 
-    /// The place of the certificate in a Secret. Says the same of a Secret of another type as of none: workers have neither.
+    /// Returns the table index of a Secret's certificate. A Secret of another type is reported as missing, because workers do not receive
+    /// it.
     pub(crate) fn certificate(&mut self, key: &ObjectKey) -> Result<usize, String> {
         if let Some(place) = self.seen.certificates.get(key) {
             return place.clone();
@@ -130,7 +130,7 @@ impl<'a> TableBuilder<'a> {
         let name = format!("{}/{}", key.namespace, key.name);
         let secret = self.cluster.get(key).filter(|secret| secret["type"] == SECRET_TYPE);
         let secret =
-            secret.ok_or_else(|| format!("there is no Secret {name} of the type {SECRET_TYPE}"))?;
+            secret.ok_or_else(|| format!("Secret {name} of type {SECRET_TYPE} not found"))?;
         let part = |name: &str| {
             let text = secret["data"][name].as_str().unwrap_or_default();
             STANDARD.decode(text).unwrap_or_default()
@@ -142,28 +142,28 @@ impl<'a> TableBuilder<'a> {
         let known = self.checked_before.0.remove(key).filter(|(of, _)| of == version);
         let verdict = known.map_or_else(|| certificate.check(), |(_, verdict)| verdict);
         self.checked.0.insert(key.clone(), (version.to_owned(), verdict.clone()));
-        verdict.map_err(|why| format!("the Secret {name}: {why}"))?;
+        verdict.map_err(|why| format!("invalid TLS Secret {name}: {why}"))?;
         self.table.certificates.push(certificate);
         Ok(self.table.certificates.len() - 1)
     }
 }
 
-/// Of words for people, which may quote what has any length, as much as anybody reads.
+/// Truncates a message, which may quote input of any length, to 1024 characters.
 pub(crate) fn shortened(why: &str) -> String {
     why.chars().take(1024).collect()
 }
 
-/// A text in an object; empty if there is none.
+/// Returns a string field, or an empty string if it is absent.
 pub(crate) fn text<'a>(of: &'a Value, field: &str) -> &'a str {
     of[field].as_str().unwrap_or_default()
 }
 
-/// A list in an object; empty if there is none.
+/// Returns a list field, or an empty slice if it is absent.
 pub(crate) fn items<'a>(of: &'a Value, field: &str) -> &'a [Value] {
     list_at(of, &[field])
 }
 
-/// `HTTPRoute/shop/web`
+/// Formats a route name such as `HTTPRoute/shop/web`.
 pub(crate) fn route_name(kind: &str, object: &Value) -> String {
     format!("{kind}/{}/{}", object::namespace(object), object::name(object))
 }

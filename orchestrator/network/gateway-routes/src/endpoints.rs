@@ -1,4 +1,4 @@
-//! Where a backend is: the addresses of the pods behind a port of a Service.
+//! Backend endpoint resolution: reads the pod addresses of a Service port from EndpointSlices.
 
 use std::net::SocketAddr;
 
@@ -8,17 +8,17 @@ use serde_json::Value;
 use crate::Cluster;
 use crate::builder::{items, text};
 
-/// What a backend of the table stands for.
+/// The Service port behind a backend of the route table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServicePort {
-    /// The Service.
     pub service: ObjectKey,
-    /// The name of its port, which may be empty.
+    /// The port name, which may be empty.
     pub(crate) port: String,
 }
 
 impl ServicePort {
-    /// Those that are ready, or without any those that serve while they end; in one family, so that no pod counts twice.
+    /// Returns the ready endpoints or, if there are none, the terminating ones that are still serving. Uses one IP family, so that no pod
+    /// counts twice.
     #[must_use]
     pub fn endpoints(&self, cluster: &dyn Cluster) -> Vec<SocketAddr> {
         let slices = cluster.slices(&self.service);

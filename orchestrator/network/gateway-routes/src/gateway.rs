@@ -1,4 +1,4 @@
-//! Gateways and their listeners: which can be served, with which certificates, and which routes they take.
+//! Gateway and listener validation (Gateway API): acceptance, TLS certificates and allowed routes.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -13,16 +13,16 @@ use crate::builder::{RouteProblem, TableBuilder, items, text};
 use crate::host_ownership::HostClaim;
 use crate::virtual_hosts::{self, Owner};
 
-/// The ports of Ingresses, and whether each is for TLS. No Gateway makes them otherwise.
+/// The Ingress ports, and whether each uses TLS. A Gateway cannot override this.
 pub(crate) const USUAL_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
-/// What nodes listen on themselves: names; the API, other machines and those that boot; and the node ports of Services.
+/// Ports reserved on nodes: DNS; the API server, peer traffic and network boot; and the NodePort range.
 const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000..=32_767];
 
-/// One of Podium's classes.
+/// A Gateway whose GatewayClass is handled by Podium.
 #[derive(Debug)]
 pub(crate) struct Gateway {
     pub(crate) object: Value,
-    /// Why none of it is served.
+    /// The reason the entire Gateway is rejected, if any.
     pub(crate) refusal: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
 }
@@ -33,13 +33,13 @@ pub(crate) struct Listener {
     pub(crate) name: String,
     pub(crate) port: u16,
     pub(crate) host: String,
-    /// Of routes that it takes.
+    /// The route kinds that may attach.
     pub(crate) kinds: Vec<&'static str>,
-    /// Whose it takes.
+    /// The namespaces whose routes may attach (`allowedRoutes.namespaces`).
     from: Value,
-    /// Why it is not accepted.
+    /// The reason the listener is not accepted, if any.
     pub(crate) refusal: Option<RouteProblem>,
-    /// What of its references is wrong.
+    /// The problem to report in the listener's ResolvedRefs condition.
     pub(crate) unresolved: Option<RouteProblem>,
     pub(crate) is_served: bool,
     pub(crate) attached: usize,
@@ -52,7 +52,7 @@ impl Gateway {
 }
 
 impl Listener {
-    /// Whether it takes a route of this kind and namespace, if it is of a Gateway in `own`.
+    /// Returns whether a route of this kind and namespace may attach. `own` is the Gateway's namespace.
     pub(crate) fn takes(
         &self,
         kind: &str,
@@ -73,13 +73,13 @@ impl Listener {
     }
 }
 
-/// What is wrong with a class of Podium's.
+/// Returns the reason to reject a GatewayClass handled by Podium, if any.
 pub(crate) fn class_refusal(class: &Value) -> Option<RouteProblem> {
     let why = "spec.parametersRef of a GatewayClass is not supported";
     class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()))
 }
 
-/// All of Podium's classes, the oldest first: it has the ports that others want in another way.
+/// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port.
 pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Gateway> {
     let mut ports = BTreeMap::from(USUAL_PORTS);
     let mut all = draft.by_age(&GATEWAYS);
@@ -103,7 +103,7 @@ fn read(draft: &mut TableBuilder<'_>, object: Value, ports: &mut BTreeMap<u16, b
                 listener.is_served = door.is_ok();
             } else {
                 let other = if is_secure(spec) { "HTTP without TLS" } else { "TLS" };
-                let why = format!("the port {port} of the nodes is in use for {other}");
+                let why = format!("port {port} is already in use on the nodes for {other}");
                 listener.refusal = Some(("PortUnavailable", why));
             }
         }
@@ -162,7 +162,7 @@ fn listener(spec: &Value) -> Listener {
         ..Listener::default()
     };
     if OWN_PORTS.iter().any(|own| own.contains(&port)) {
-        listener.refusal = Some(("PortUnavailable", format!("the port {port} is the nodes' own")));
+        listener.refusal = Some(("PortUnavailable", format!("port {port} is reserved on the nodes; use another port")));
     }
     let asked = items(&spec["allowedRoutes"], "kinds");
     let is = |it: &Value, kind: &str| {
@@ -170,13 +170,13 @@ fn listener(spec: &Value) -> Listener {
     };
     listener.kinds.retain(|kind| asked.is_empty() || asked.iter().any(|it| is(it, kind)));
     if let Some(odd) = asked.iter().find(|it| !listener.kinds.iter().any(|kind| is(it, kind))) {
-        let why = format!("allowedRoutes.kinds: {} is not supported here", text(odd, "kind"));
+        let why = format!("allowedRoutes.kinds: {} is not supported by this listener", text(odd, "kind"));
         listener.unresolved = Some(("InvalidRouteKinds", why));
     }
     listener
 }
 
-/// With another listener of the same Gateway; then neither is served.
+/// Finds a conflict with another listener of the same Gateway. Neither conflicting listener is served.
 fn conflict(spec: &Value, all: &[Value]) -> Option<RouteProblem> {
     let is_of_tcp = |it: &&Value| it["protocol"] != "UDP";
     let others = all.iter().filter(|it| it["port"] == spec["port"] && it["name"] != spec["name"]);
@@ -188,7 +188,7 @@ fn conflict(spec: &Value, all: &[Value]) -> Option<RouteProblem> {
         } else {
             return None;
         };
-        Some((reason, format!("it cannot be told from the listener {}", text(other, "name"))))
+        Some((reason, format!("conflicts with listener {} on the same port", text(other, "name"))))
     })
 }
 
@@ -206,19 +206,19 @@ fn door(
     let mut shown = Vec::new();
     for reference in items(&spec["tls"], "certificateRefs") {
         let key = target(reference, "Secret", namespace);
-        let key = key.ok_or((INVALID, "tls.certificateRefs may only name Secrets".to_owned()))?;
+        let key = key.ok_or((INVALID, "tls.certificateRefs may only refer to Secrets".to_owned()))?;
         if !draft.charter.allows("Gateway", namespace, &key) {
             return Err(not_granted(&key));
         }
         shown.push(draft.certificate(&key).map_err(|why| (INVALID, why))?);
     }
     if shown.is_empty() {
-        return Err((INVALID, "tls.certificateRefs names no certificate".to_owned()));
+        return Err((INVALID, "tls.certificateRefs must contain at least one certificate".to_owned()));
     }
     Ok(TlsMode::Terminate(shown))
 }
 
-/// Whether what is named exists is not told.
+/// The error for a missing ReferenceGrant. It does not reveal whether the referenced object exists.
 pub(crate) fn not_granted(key: &ObjectKey) -> RouteProblem {
-    ("RefNotPermitted", format!("no ReferenceGrant in {} allows {key}", key.namespace))
+    ("RefNotPermitted", format!("no ReferenceGrant in namespace {} allows the reference to {key}", key.namespace))
 }

@@ -1,6 +1,7 @@
-//! Whose a host is: the namespace's that has named it longest, by an Ingress, a Gateway or a route of one of its Gateways.
+//! Hostname ownership. A host belongs to the namespace that has claimed it longest, through an Ingress, a Gateway or a route attached to
+//! one of its Gateways.
 //!
-//! A wildcard keeps others from all that it covers and that they did not have before. No host at all is nobody's.
+//! A wildcard blocks other namespaces from every matching host that they did not already own. The empty (catch-all) host has no owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +11,12 @@ use podium_types::gateway::host_since;
 use podium_types::object;
 use serde_json::Value;
 
-/// On an Ingress or a Gateway: the namespaces that may serve its hosts too, with commas between them, or `*`.
+/// Ingress or Gateway annotation: a comma-separated list of other namespaces that may serve its hosts, or `*`.
 const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
-/// A longer list shares with nobody: it is kept for each host.
+/// Maximum length of the sharing annotation, which is copied for each host. A longer value is ignored.
 const SHARED_BYTES_MAX: usize = 1024;
 
-/// A namespace asks for a host.
+/// A namespace's claim to a host.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HostClaim {
     since: Timestamp,
@@ -25,7 +26,7 @@ pub(crate) struct HostClaim {
 }
 
 impl HostClaim {
-    /// Of an Ingress or a Gateway, for a host that it, or a route of it, names.
+    /// Creates the claim of an Ingress or Gateway to a host named by that object or by an attached route.
     pub(crate) fn new(owner: &Value, named_by: &Value, host: &str) -> Self {
         let guests =
             object::annotation(owner, SHARED_WITH).filter(|it| it.len() <= SHARED_BYTES_MAX);
@@ -38,12 +39,12 @@ impl HostClaim {
     }
 }
 
-/// See the module.
+/// The result of resolving all host claims.
 #[derive(Debug, Default)]
 pub(crate) struct HostOwners {
-    /// Namespaces and the hosts that they do not get.
+    /// Rejected claims as (namespace, host).
     refused: BTreeSet<(String, String)>,
-    /// Hosts, and the namespaces whose they are.
+    /// Owned hosts as (host, namespace).
     pub(crate) owners: Vec<(String, String)>,
 }
 
@@ -51,7 +52,7 @@ impl HostOwners {
     pub(crate) fn give(mut wishes: Vec<HostClaim>) -> Self {
         wishes.retain(|wish| !wish.host.is_empty());
         wishes.sort();
-        // The first who has got each host, and with whom it is shared.
+        // The first claimant of each host, and the namespaces it shares the host with.
         let mut owners = BTreeMap::<&str, (&str, BTreeSet<&str>)>::new();
         let mut waiting = Vec::new();
         for wish in &wishes {
@@ -75,15 +76,15 @@ impl HostOwners {
         Self { refused, owners: owned.collect() }
     }
 
-    /// Whether a namespace has got a host that it has asked for.
+    /// Returns whether a namespace's claim to a host was granted.
     pub(crate) fn has(&self, namespace: &str, host: &str) -> bool {
         self.refused.is_empty() || !self.refused.contains(&(namespace.to_owned(), host.to_owned()))
     }
 }
 
-/// What somebody is told who has not. Whose it is, is not theirs to know.
+/// The message for a rejected claim. It does not reveal the owning namespace.
 pub(crate) fn taken(host: &str) -> String {
-    format!("another namespace has had the host {host} for longer, and does not share it")
+    format!("host {host} was claimed first by another namespace, which does not share it")
 }
 
 /// The narrower of two hosts, if one covers the other.

@@ -1,4 +1,5 @@
-//! Ingresses. Those of a namespace are like one Gateway: port 80 for all hosts, and port 443 for those that one of them has a certificate for.
+//! Ingress translation (the Ingress controller). A namespace's Ingresses act as one Gateway, with port 80 for all hosts and port 443 for
+//! the hosts that any of them has a certificate for.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,11 +18,12 @@ use crate::host_ownership::HostClaim;
 use crate::quota;
 use crate::virtual_hosts::{Entry, Listener, Owner, PathKind, Rank, Specificity};
 
-/// `"true"`: requests without TLS are sent to the same URL with it.
+/// Annotation: `"true"` redirects HTTP requests to HTTPS.
 const HTTPS_ONLY: &str = "gateway.podium.dev/https-only";
-/// What Ingresses of other controllers say by annotations. Some of that keeps people out, so nobody is to believe that it holds.
+/// Annotation prefixes of other Ingress controllers. Some of those annotations restrict access, so users are warned that they have no
+/// effect.
 const OTHERS: [&str; 2] = ["nginx.ingress.kubernetes.io/", "traefik.ingress.kubernetes.io/"];
-/// How those of them begin that keep people out, or may. An Ingress with one lets nobody in.
+/// Name prefixes of third-party annotations that may restrict access. An Ingress with such an annotation fails closed.
 const GUARDS: [&str; 6] = [
     "auth-",
     "allowlist-source-range",
@@ -34,11 +36,11 @@ const GUARDS: [&str; 6] = [
 const PLAIN: u16 = USUAL_PORTS[0].0;
 const SECURE: u16 = USUAL_PORTS[1].0;
 
-/// One of Podium's classes.
+/// An Ingress whose IngressClass is handled by Podium.
 #[derive(Debug)]
 pub(crate) struct Ingress {
     pub(crate) object: Value,
-    /// All that it names.
+    /// All hosts that the Ingress names.
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) flaws: BTreeSet<RouteProblem>,
 }
@@ -74,7 +76,7 @@ pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Ingress> {
     all.into_iter().map(read).collect()
 }
 
-/// What an Ingress takes of its namespace's [`quota`]. Its rules are on two ports.
+/// The cost of an Ingress against its namespace's [`quota`]. Each rule counts on two ports.
 fn points(spec: &Value) -> usize {
     let last = usize::from(spec["defaultBackend"].is_object());
     let of_rule = |rule: &Value| {
@@ -87,7 +89,7 @@ fn points(spec: &Value) -> usize {
     named.max(2 * last * quota::rule(""))
 }
 
-/// The first of its annotations that is among the [`GUARDS`].
+/// Returns the first annotation that matches [`GUARDS`].
 fn guard(ingress: &Value) -> Option<&str> {
     let guards = |rest: &str| GUARDS.iter().any(|it| rest.starts_with(it));
     let mut names = object::annotations(ingress).map(|(name, _)| name);
@@ -115,7 +117,7 @@ impl Reader<'_, '_> {
                 items(tls, "hosts").iter().filter_map(Value::as_str).collect();
             hosts.extend(hosts.is_empty().then_some(""));
             self.hosts.extend(hosts.iter().map(|host| (*host).to_owned()));
-            // Without one, that of another Ingress of the namespace is meant.
+            // Without a secretName, the certificate of another Ingress in the namespace applies.
             let Some(name) = tls["secretName"].as_str().filter(|it| !it.is_empty()) else {
                 continue;
             };
@@ -138,7 +140,7 @@ impl Reader<'_, '_> {
             for item in items(&rule["http"], "paths") {
                 let said = Some(text(item, "path")).filter(|it| !it.is_empty()).unwrap_or("/");
                 let Some(path) = path::normal(said) else {
-                    self.flaws.insert(("UnsupportedValue", format!("{said:?} is no path")));
+                    self.flaws.insert(("UnsupportedValue", format!("{said:?} is not a valid path")));
                     continue;
                 };
                 let prefix = path.trim_end_matches('/');
@@ -170,7 +172,7 @@ impl Reader<'_, '_> {
         backend: &Value,
     ) {
         let mut conditions = vec![condition];
-        // The wildcard of an Ingress stands for one label.
+        // An Ingress wildcard matches exactly one DNS label.
         conditions
             .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
         let action = self.action(backend);
@@ -199,7 +201,7 @@ impl Reader<'_, '_> {
     fn action(&mut self, backend: &Value) -> Action {
         let (service, port) = (&backend["service"], &backend["service"]["port"]);
         let found = if let Some(guard) = self.guard {
-            Err(("UnsupportedValue", format!("nobody is let in: {guard} cannot be followed")))
+            Err(("UnsupportedValue", format!("all requests are rejected: access control annotation {guard} is not supported")))
         } else if service.is_object() {
             let key = ObjectKey::new(SERVICES, &self.owner.0, text(service, "name"));
             let field = if text(port, "name").is_empty() { "number" } else { "name" };

@@ -1,15 +1,15 @@
-//! What Ingresses and the objects of Gateway API mean: one table for the proxy of every node, and what each object is told.
+//! Ingress and Gateway API controller logic. Translates the objects into one route table for every node's proxy, and computes their
+//! statuses.
 //!
 //! ```text
-//!  Gateways ─► listeners ◄── routes attach ─┐                                   ┌─► Table, for the proxy
-//!                                           ├─► hosts: whose is which ─► sites ─┤
-//!  Ingresses ─► listeners and their rules ──┘                                   └─► statuses and Events, for the leader
+//! Gateways ─► listeners ◄── routes attach ─┐                                    ┌─► Table, for the proxy
+//! Ingresses ─► listeners and their rules ──┴─► host ownership ─► virtual hosts ─┴─► statuses and Events, for the leader
 //! ```
 //!
-//! All Gateways share the nodes' addresses, so their listeners are merged by port and host. A host belongs to the namespace that has
-//! had it longest; within a Gateway the rules of Gateway API v1.5 hold.
+//! All Gateways share the node addresses, so their listeners are merged by port and host. A host belongs to the namespace that has claimed
+//! it longest. Within a Gateway, Gateway API v1.5 semantics apply.
 //!
-//! Pure: the cluster and the time are handed in, and the same cluster gives the same table on every node.
+//! The crate does no I/O: cluster state and time are inputs, and the same state yields the same table on every node.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -34,32 +34,31 @@ use serde_json::Value;
 pub use builder::CertificateCache;
 pub use endpoints::ServicePort;
 
-/// What is read of a cluster. Objects have their `resourceVersion`.
+/// Read access to cluster state. Objects include their `resourceVersion`.
 pub trait Cluster {
     /// All objects of a resource, or those in a namespace, in the order of their keys.
     fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value>;
 
-    /// One object.
     fn get(&self, key: &ObjectKey) -> Option<Value>;
 
     /// The EndpointSlices of a Service.
     fn slices(&self, service: &ObjectKey) -> Vec<Value>;
 }
 
-/// What follows from a cluster.
+/// The result of translating a cluster's Ingress and Gateway API objects.
 #[derive(Debug)]
 pub struct Translation {
-    /// Without ports if there is no route.
+    /// The route table. It has no ports if there are no routes.
     pub table: Table,
-    /// What its backends stand for, by their names.
+    /// The Service port of each backend, by backend name.
     pub backends: BTreeMap<String, ServicePort>,
-    /// Whether Podium has an Ingress or a Gateway to serve. If not, only these kinds and their classes can change that.
+    /// True if Podium serves any Ingress or Gateway. If false, only a change to those kinds or their classes can make it true.
     pub is_in_use: bool,
-    /// For [`RouteStatuses::plan`].
+    /// Input to [`RouteStatuses::plan`].
     pub findings: RouteStatuses,
 }
 
-/// What there is to say about the objects.
+/// Per-object translation results, from which statuses and Events are computed.
 #[derive(Debug)]
 pub struct RouteStatuses {
     gateways: Vec<gateway::Gateway>,
@@ -68,16 +67,16 @@ pub struct RouteStatuses {
     hosts: host_ownership::HostOwners,
 }
 
-/// What the leader is to write. When it is written, planning again gives no step.
+/// The writes that the leader must make. Once they are applied, planning again yields no steps.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Statuses, and the endpoints of the Services that lead to the gateway.
+    /// Status updates, and EndpointSlices for the Services that target the gateway.
     pub steps: Vec<Step>,
-    /// What is wrong with Ingresses, which have no conditions.
+    /// Warning Events for Ingresses, which have no status conditions.
     pub notices: Vec<EventRecord>,
 }
 
-/// See the crate. `checked` only saves time.
+/// Translates cluster state into a route table and statuses. `checked` is a cache and does not affect the result.
 pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Translation {
     let charter = GatewayScope::read(|resource| cluster.list(resource, None));
     let mut draft = builder::TableBuilder::new(cluster, &charter, std::mem::take(checked));

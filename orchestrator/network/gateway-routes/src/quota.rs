@@ -1,18 +1,18 @@
-//! How much of the table a namespace may fill. Every node makes and holds all of it, and a small object can stand for much: hosts
+//! Per-namespace route table quota. Every node builds and holds the entire table, and a small object can expand to many entries: hosts
 //! times matches times listeners.
 
 use std::collections::BTreeMap;
 
 use crate::builder::RouteProblem;
 
-/// Some megabytes of each node at worst, and some hundred Ingresses with certificates.
+/// The quota: at worst a few megabytes per node, and enough for a few hundred Ingresses with certificates.
 const POINTS_MAX: usize = 16_384;
-/// What a host costs.
+/// The cost of a host, in points.
 pub(crate) const HOST: usize = 8;
-/// So many bytes of a certificate cost a point.
+/// Certificate bytes per point.
 pub(crate) const CERTIFICATE_BYTES: usize = 512;
 
-/// What a rule for this host costs on one port. One for many hosts is listed under each of them.
+/// The cost of a rule for this host on one port. A wildcard or catch-all rule costs more because it is listed under every matching host.
 pub(crate) fn rule(host: &str) -> usize {
     if host.is_empty() || host.starts_with('*') { 16 } else { 1 }
 }
@@ -22,11 +22,11 @@ pub(crate) fn rule(host: &str) -> usize {
 pub(crate) struct TableQuota(BTreeMap<String, usize>);
 
 impl TableQuota {
-    /// All of them, or none.
+    /// Charges all the points to the namespace, or none if that would exceed the quota.
     pub(crate) fn take(&mut self, namespace: &str, points: usize) -> Result<(), RouteProblem> {
         let used = self.0.entry(namespace.to_owned()).or_default();
         if points > POINTS_MAX - *used {
-            let why = "the namespace has more hosts, rules and certificates than nodes take of one";
+            let why = "the namespace exceeds its gateway quota of hosts, rules and certificates";
             return Err(("UnsupportedValue", why.to_owned()));
         }
         *used += points;

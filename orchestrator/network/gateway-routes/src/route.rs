@@ -1,4 +1,4 @@
-//! HTTPRoutes, GRPCRoutes and TLSRoutes: to which listeners they attach, and for which hosts.
+//! Route attachment (Gateway API): matches HTTPRoutes, GRPCRoutes and TLSRoutes to listeners and hostnames.
 
 mod actions;
 mod matches;
@@ -17,17 +17,17 @@ use crate::host_ownership::{HostClaim, intersection};
 use crate::quota;
 use crate::virtual_hosts::{Entry, Rank, Specificity};
 
-/// In all routes of a namespace. Each is memory of every node.
+/// Maximum number of regular expressions across a namespace's routes. Each one uses memory on every node.
 const EXPRESSIONS_MAX: usize = 256;
 
-/// One of any kind and class: what Podium has said of it may have to be taken back.
+/// A route of any kind and class. Other controllers' routes are included because Podium may have to remove its stale status entries.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) resource: GroupResource,
     pub(crate) object: Value,
-    /// Those that are Podium's.
+    /// The parent Gateways that Podium handles.
     pub(crate) parents: Vec<Parent>,
-    /// The first of its references that is wrong.
+    /// The first reference that could not be resolved.
     pub(crate) unresolved: Option<RouteProblem>,
 }
 
@@ -35,13 +35,13 @@ pub(crate) struct Route {
 #[derive(Debug)]
 pub(crate) struct Parent {
     pub(crate) reference: Value,
-    /// Which Gateway, by its place.
+    /// The index of the Gateway.
     pub(crate) gateway: usize,
-    /// Its listeners by their places, each with a host that the route has there.
+    /// The attachments as (listener index, hostname).
     pub(crate) attached: Result<Vec<(usize, String)>, RouteProblem>,
 }
 
-/// One of `spec.rules`: what is done, and to which requests.
+/// One of `spec.rules`: the action and its request matches.
 type Rule = (Action, Vec<(Vec<Condition>, Specificity)>);
 
 pub(crate) fn read_all(draft: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
@@ -94,9 +94,9 @@ fn parent(
     let attached = match (is_there, listeners.is_empty(), attached.is_empty()) {
         (false, ..) => Err(("NoMatchingParent", "the Gateway has no such listener")),
         (_, true, _) => {
-            Err(("NotAllowedByListeners", "no listener takes this kind from this namespace"))
+            Err(("NotAllowedByListeners", "no listener allows routes of this kind from this namespace"))
         }
-        (.., true) => Err(("NoMatchingListenerHostname", "no listener is for one of its hosts")),
+        (.., true) => Err(("NoMatchingListenerHostname", "no listener matches the route's hostnames")),
         _ => Ok(attached),
     };
     let attached = attached.map_err(|(reason, why)| (reason, why.to_owned()));
@@ -125,7 +125,7 @@ impl Route {
         let ranks = if places.is_empty() { Vec::new() } else { self.add(draft, rules) };
         for (gateway, listener, host) in places {
             let (gateway, listener) = (&gateways[gateway], &gateways[gateway].listeners[listener]);
-            // Also while a certificate is missing, or the host would be lost meanwhile.
+            // Claim the host even while a certificate is missing, or another namespace could take it.
             if *host != listener.host && gateway.refusal.is_none() && listener.refusal.is_none() {
                 draft.wishes.push(HostClaim::new(&gateway.object, &self.object, host));
             }
@@ -139,7 +139,7 @@ impl Route {
         }
     }
 
-    /// What it takes of its namespace's [`quota`].
+    /// The cost of the route against its namespace's [`quota`].
     fn points(&self) -> usize {
         let rules = items(&self.object["spec"], "rules").iter();
         let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();
@@ -147,7 +147,7 @@ impl Route {
         places.map(|(_, host)| quota::HOST + matches * quota::rule(host)).sum()
     }
 
-    /// All of them, or what is wrong with the first that cannot be followed as it is written.
+    /// Translates all rules, or returns the error of the first unsupported rule.
     fn rules(
         &mut self,
         draft: &mut TableBuilder<'_>,
@@ -161,7 +161,7 @@ impl Route {
                 (reason, shortened(&format!("spec.rules[{index}].{why}")))
             };
             let matches = matches::read(kind, rule, &mut left);
-            // Those of a route that is refused have taken their time too.
+            // The expressions of a rejected route count too, because compiling them took time.
             draft.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
             let matches = matches.map_err(at)?;
             let unresolved = &mut self.unresolved;
@@ -184,7 +184,7 @@ impl Route {
     }
 }
 
-/// A field of a rule holds what cannot be served.
+/// Builds an UnsupportedValue error for a field of a rule.
 fn unsupported(field: &str, why: impl std::fmt::Display) -> RouteProblem {
     ("UnsupportedValue", format!("{field}: {why}"))
 }

@@ -1,4 +1,4 @@
-//! What objects are told, in the conditions and with the reasons of Gateway API. What other controllers have said of a route stays.
+//! Status updates with Gateway API conditions and reasons. Route status entries written by other controllers are preserved.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use crate::ingress::Ingress;
 use crate::route::{Parent, Route};
 use crate::{Cluster, Plan, RouteStatuses, addresses};
 
-/// By the names of Gateway API, in their order.
+/// The supported Gateway API feature names, sorted.
 const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPort8080 HTTPRoute HTTPRoute303RedirectStatusCode \
     HTTPRoute307RedirectStatusCode HTTPRoute308RedirectStatusCode HTTPRouteBackendProtocolH2C HTTPRouteBackendProtocolWebSocket \
     HTTPRouteBackendRequestHeaderModification HTTPRouteBackendTimeout HTTPRouteHostRewrite HTTPRouteMethodMatching HTTPRouteParentRefPort \
@@ -23,18 +23,18 @@ const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPo
     HTTPRouteRequestMultipleMirrors HTTPRouteRequestPercentageMirror HTTPRouteRequestTimeout HTTPRouteResponseHeaderModification \
     HTTPRouteSchemeRedirect ReferenceGrant TLSRoute";
 
-/// Of each sort, for one Ingress: all statuses wait while they are written.
+/// Maximum number of Events per category for one Ingress. Writing Events delays all status updates.
 const NOTICES_MAX: usize = 16;
 
-/// Its type, whether it holds, and why.
+/// A condition's type, status, and reason with message.
 type Condition = (&'static str, bool, RouteProblem);
 
-/// One that holds, for the reason of its own name, unless something is wrong.
+/// Builds a condition that is True, with its type as the reason, unless there is a problem.
 fn unless(kind: &'static str, flaw: Option<RouteProblem>) -> Condition {
     (kind, flaw.is_none(), flaw.unwrap_or((kind, String::new())))
 }
 
-/// The conditions of an object, or of a part of its status that was `before`.
+/// Serializes conditions. `before` is the previous status or part of it, and supplies the unchanged transition times.
 fn stamp(conditions: Vec<Condition>, before: &Value, object: &Value, now: Timestamp) -> Value {
     let now = Value::from(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
     let stamp = |(kind, holds, (reason, message)): Condition| {
@@ -50,7 +50,7 @@ fn stamp(conditions: Vec<Condition>, before: &Value, object: &Value, now: Timest
     conditions.into_iter().map(stamp).collect()
 }
 
-/// Gives an object these fields of its status, if it has not.
+/// Returns a status patch, unless the object's status already has these fields.
 fn write(resource: GroupResource, object: &Value, status: Value) -> Option<Step> {
     fn has(present: &Value, wanted: &Value) -> bool {
         match wanted {
@@ -68,7 +68,7 @@ fn write(resource: GroupResource, object: &Value, status: Value) -> Option<Step>
 }
 
 impl RouteStatuses {
-    /// Of the cluster that was translated.
+    /// Plans the status updates and Events. `cluster` must be the state that was translated.
     #[must_use]
     pub fn plan(&self, cluster: &dyn Cluster, now: Timestamp) -> Plan {
         let Plan { mut steps, mut notices } = Plan::default();
@@ -168,7 +168,7 @@ impl RouteStatuses {
             let conditions = stamp(conditions, before, &route.object, now);
             json!({"controllerName": CONTROLLER, "parentRef": parent.reference, "conditions": conditions})
         };
-        // In the places that they have, or two controllers would sort them for ever.
+        // Keep the existing order, or two controllers could reorder the entries forever.
         let mut ours = route.parents.iter().map(of_parent);
         let kept = before.iter().filter_map(|it| match it["controllerName"] == CONTROLLER {
             true => ours.next(),

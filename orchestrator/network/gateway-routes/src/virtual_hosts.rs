@@ -1,7 +1,7 @@
-//! For each port and host one list of rules, in the order of their precedence, so that the proxy has nothing to weigh.
+//! Virtual host construction: one rule list per port and host, sorted by precedence so that the proxy can take the first match.
 //!
-//! A host gets its own rules first, then those for wildcards and for all hosts. But only rules of the namespaces that have the host, and
-//! of each Gateway only those of the narrowest listener for it: what finds no rule there finds none.
+//! A host's own rules come first, then wildcard and catch-all rules. Only rules from namespaces that hold the host apply, and for each
+//! Gateway only those of its most specific matching listener. Requests do not fall through to other listeners.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use podium_gateway::table::{Port, TlsMode, VirtualHost, covering};
 
 use crate::host_ownership::HostOwners;
 
-/// A Gateway, by namespace and name; all Ingresses of a namespace are one without a name.
+/// A Gateway's namespace and name. A namespace's Ingresses count as one Gateway with an empty name.
 pub(crate) type Owner = (String, String);
 
-/// Where something is listened for.
+/// A port and host on which a Gateway or Ingress listens.
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) owner: Owner,
@@ -30,22 +30,23 @@ pub(crate) struct Listener {
 pub(crate) struct Entry {
     pub(crate) owner: Owner,
     pub(crate) port: u16,
-    /// The host of the listener that it is attached to; of an Ingress, whichever has the host.
+    /// The hostname of the listener that the rule is attached to. `None` for an Ingress rule, which uses any listener that matches the
+    /// host.
     pub(crate) listener: Option<String>,
     pub(crate) host: String,
     pub(crate) rank: Rank,
 }
 
-/// The smaller comes first.
+/// Sort key for rule precedence; smaller values come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     pub(crate) precision: Reverse<Specificity>,
     pub(crate) made: Option<Timestamp>,
-    /// Rules are added in the order of their objects' names, and as they stand in them.
+    /// The rule index. Rules are added by object name, then by position in the object.
     pub(crate) rule: usize,
 }
 
-/// How much a rule asks of a request, the weightiest first.
+/// The specificity of a request match, most significant field first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Specificity {
     pub(crate) path: PathKind,
@@ -55,7 +56,7 @@ pub(crate) struct Specificity {
     pub(crate) parameters: usize,
 }
 
-/// From the vaguest on.
+/// Path match types, from least to most specific.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PathKind {
     /// The default backend of an Ingress.
@@ -66,16 +67,16 @@ pub(crate) enum PathKind {
     Exact,
 }
 
-/// What names one host of one port.
+/// The listeners and rules for one host on one port.
 #[derive(Default)]
 struct HostEntries {
     listeners: Vec<Listener>,
     entries: Vec<Entry>,
-    /// If nothing does: the namespace that has the host by another port.
+    /// If there are no listeners or rules: the namespace that owns the host through another port.
     owner: Option<String>,
 }
 
-/// None, if there is no rule on any.
+/// Builds the virtual hosts of every port. Returns no ports if none has a rule.
 pub(crate) fn of(
     mut listeners: Vec<Listener>,
     mut entries: Vec<Entry>,
@@ -121,11 +122,11 @@ fn site(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost
     let listeners = wider.iter().flat_map(|named| &named.listeners);
     let mut listeners: Vec<_> = listeners.filter(|it| namespaces.contains(&it.owner.0)).collect();
     let Some(&first) = listeners.first() else {
-        // Or it would fall to another namespace's rules for all hosts. On a port for TLS this door is shut.
+        // An empty virtual host keeps requests from reaching another namespace's catch-all rules. On a TLS port it rejects connections.
         let is_covered = wider.iter().any(|named| !named.listeners.is_empty());
         return is_covered.then(|| VirtualHost { door: TlsMode::Plain, rules: Vec::new() });
     };
-    // All hosts are nobody's, but a certificate is.
+    // The catch-all host has no owner, but its certificate belongs to one namespace.
     if host.is_empty() && first.door != TlsMode::Plain {
         listeners.retain(|listener| listener.owner.0 == first.owner.0);
     }

@@ -1,4 +1,4 @@
-//! What one pod is allowed: all rules of all policies that are for it.
+//! Per-pod allow lists: the union of the rules of all NetworkPolicies that select a pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,22 +10,22 @@ use podium_network_policy::{Direction, Identity, NamedPort, Peer, Port, Protocol
 use crate::pod_groups::{GroupSelector, Groups, in_packets};
 use crate::{Cluster, Node, ip_blocks};
 
-/// The most rules of the kernel for one pod in one direction; a rule of a policy is one or two for each of its ports. A tenant must not
-/// be able to make a transaction that the kernel refuses: everybody's changes are in it.
+/// Maximum number of kernel rules per pod and direction. A policy rule yields one or two per port. A tenant must not be able to make the
+/// kernel reject a transaction, because it contains all tenants' changes.
 pub const RULES_MAX: usize = 1000;
-/// The same for all pods of a namespace on one node, where those that have the same policies count once: ten pods with the most.
+/// Maximum number of kernel rules per namespace on one node: ten pods at the per-pod limit. Pods with the same policies count once.
 const NAMESPACE_RULES_MAX: usize = 10 * RULES_MAX;
-/// So many ranges of addresses in a rule count as one rule more.
+/// The number of address ranges that count as one additional rule.
 const RANGES_PER_RULE: usize = 16;
-/// The most lists of peers that differ, of a namespace on one node: some for each of its pods. Each is a set, which the kernel finds by
-/// going through all of them, and may hold all pods of the cluster.
+/// Maximum number of distinct peer lists per namespace on one node, enough for several per pod. Each is a set, which the kernel finds by
+/// linear search and which may hold every pod in the cluster.
 const NAMESPACE_SETS_MAX: usize = 500;
 const DNS_PORT: u16 = 53;
 
-/// All that a pod's rules follow from: the direction, the policies that are for it, and its named ports.
+/// The inputs that determine a pod's rules: the direction, the policies that select it, and its named ports.
 type RuleKey = (Direction, Vec<Arc<str>>, Vec<NamedPort>);
 
-/// What the pods of one namespace have got.
+/// The kernel rules and sets used by one namespace's pods.
 #[derive(Default)]
 pub(crate) struct NamespaceUsage {
     given: BTreeMap<RuleKey, AllowList>,
@@ -34,7 +34,7 @@ pub(crate) struct NamespaceUsage {
 }
 
 impl NamespaceUsage {
-    /// Counts a rule of the kernel's, and says whether there was room for it.
+    /// Counts a kernel rule and returns whether it fits the namespace's limits.
     fn takes(&mut self, allow: &AllowRule) -> bool {
         self.rules += 1;
         let set = match allow {
@@ -54,18 +54,18 @@ impl NamespaceUsage {
     }
 }
 
-/// One compilation.
+/// The state of one policy compilation.
 pub(crate) struct RuleBuilder<'a> {
     pub(crate) cluster: Cluster<'a>,
     pub(crate) node: Node<'a>,
     pub(crate) groups: &'a mut Groups,
     pub(crate) cut: &'a mut BTreeSet<String>,
-    /// By the namespace.
+    /// Usage by namespace.
     pub(crate) shares: BTreeMap<String, NamespaceUsage>,
 }
 
 impl RuleBuilder<'_> {
-    /// Nothing, if no policy isolates the pod.
+    /// Returns the pod's allow list, or `None` if no policy isolates the pod.
     pub(crate) fn of(&mut self, pod: &Identity, direction: Direction) -> Option<AllowList> {
         let policies = self.cluster.policies.iter();
         let (names, lists): (Vec<_>, Vec<_>) = policies
@@ -86,7 +86,7 @@ impl RuleBuilder<'_> {
         Some(allowed)
     }
 
-    /// As much of them as there is room for.
+    /// Compiles the rule lists, truncating at the limits.
     fn of_lists(
         &mut self,
         lists: &[&[Rule]],
@@ -131,7 +131,7 @@ impl RuleBuilder<'_> {
                         pod.ports_named(name, *protocol).map(|it| range(*protocol, it, it)),
                     );
                 }
-                // Each server has its own number for it.
+                // A named port resolves separately for each destination pod.
                 (Port::Named(protocol, name), Direction::Egress) => {
                     named.push((*protocol, name.clone()));
                 }
@@ -149,7 +149,7 @@ impl RuleBuilder<'_> {
         allows
     }
 
-    /// However many a rule has: one group, and one set of ranges.
+    /// Merges a rule's peers into at most one pod group and one set of address ranges.
     fn peers(&mut self, rule: &Rule, direction: Direction) -> Vec<Peers> {
         let Some(peers) = &rule.peers else { return vec![Peers::Anybody] };
         let (mut selections, mut blocks) = (Vec::new(), Vec::new());
@@ -169,7 +169,7 @@ impl RuleBuilder<'_> {
         all
     }
 
-    /// The node answers at the DNS address for the pods that would elsewhere.
+    /// Allows the cluster DNS address if the rule would allow the DNS pods of a standard cluster. In Podium the node serves DNS.
     fn names(&self, rule: &Rule) -> impl Iterator<Item = AllowRule> + use<> {
         let server = Identity::names();
         let labels = self.cluster.namespaces.get(server.namespace.as_str());
@@ -181,7 +181,8 @@ impl RuleBuilder<'_> {
         [Protocol::Udp, Protocol::Tcp].map(allows).into_iter().flatten()
     }
 
-    /// The Service `kubernetes` leads to the node itself, in the place of the endpoints that users see and allow.
+    /// Allows the node's own address if the rule allows a published endpoint of the `kubernetes` Service, because that Service is routed to
+    /// the local node.
     fn api(&self, rule: &Rule) -> Vec<AllowRule> {
         let is_allowed = |it: &&SocketAddr| {
             rule.peers.is_some()

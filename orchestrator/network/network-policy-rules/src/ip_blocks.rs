@@ -1,10 +1,11 @@
-//! Blocks with exceptions as plain ranges. An exception holds for its own block alone: another may have those addresses.
+//! Conversion of NetworkPolicy ipBlocks to address ranges. An exception applies only to its own block; another block may still include
+//! those addresses.
 
 use std::net::IpAddr;
 
 use podium_network_policy::IpBlock;
 
-/// All addresses of the blocks as firsts and lasts, in order; no two ranges touch.
+/// Returns the blocks' addresses as sorted, inclusive ranges that neither overlap nor touch.
 pub(crate) fn of(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
     let mut all: Vec<_> = blocks.iter().copied().flat_map(remains).collect();
     all.sort_unstable();
@@ -36,7 +37,7 @@ fn remains(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
     remains
 }
 
-/// The address so far behind, if its family has one there.
+/// Adds an offset to an address. Returns `None` on overflow.
 fn step(address: IpAddr, by: i32) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(it) => IpAddr::V4(it.to_bits().checked_add_signed(by)?.into()),
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exceptions_are_cut_out_and_what_touches_is_joined() {
+    fn exceptions_are_removed_and_adjacent_ranges_merged() {
         let ip = |text: &str| text.parse::<IpAddr>().expect(text);
         let block = |(first, last), except: &[(&str, &str)]| IpBlock {
             whole: ip(first)..=ip(last),

@@ -1,15 +1,15 @@
-//! NetworkPolicies as rules for one node's kernel. Pure.
+//! NetworkPolicy compiler: produces the kernel firewall rules for one node. Does no I/O.
 //!
 //! ```text
-//!  policies × this node's pods ─► what each is allowed, in terms of groups ─┐
-//!  groups × this node's pods, and the rosters of the others ─► members ─────┴─► Rules ─► podium_dataplane::filter
+//! policies × local pods ─► per-pod allow lists, in terms of groups ──┐
+//! groups × local pods and other nodes' PodRosters ─► group members ──┴─► Rules ─► podium_dataplane::filter
 //! ```
 //!
-//! A node has rules for its own pods only, and only the groups that those name. When another node's pods change, that node's roster
-//! is looked at and no other.
+//! A node has rules only for its own pods, and only the groups that those rules refer to. When another node's pods change, only that node's
+//! PodRoster is re-evaluated.
 //!
-//! Deliberately elsewhere: what a policy means (`podium-network-policy`); following the store (`podium-node`). The tests of this crate try the
-//! way from the object to the packet.
+//! Policy semantics are in `podium-network-policy`, and `podium-node` watches the store. This crate's tests cover the path from API object
+//! to packet.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -34,17 +34,17 @@ use pod_groups::Groups;
 /// Objects by their names.
 pub type ByName<T> = BTreeMap<Arc<str>, Arc<T>>;
 
-/// Who of one node's pods is in which group.
+/// The group memberships of one node's pods.
 type Members = Arc<BTreeSet<Member>>;
 
-/// What a node knows of its cluster, all as of one revision.
+/// A node's snapshot of the cluster at one revision.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
-    /// Under any names.
+    /// All NetworkPolicies. The keys are arbitrary.
     pub policies: &'a ByName<Policy>,
-    /// The labels of each.
+    /// The labels of each namespace.
     pub namespaces: &'a ByName<Labels>,
-    /// One that is the same `Arc` as the last time is not looked into.
+    /// The PodRoster of each node. One that is the same `Arc` as in the previous compilation is not re-evaluated.
     pub rosters: &'a ByName<PodRoster>,
     /// The addresses of all machines.
     pub machines: &'a Arc<BTreeSet<IpAddr>>,
@@ -52,61 +52,59 @@ pub struct Cluster<'a> {
     pub api: &'a [SocketAddr],
 }
 
-/// The node itself.
+/// The local node.
 #[derive(Clone, Copy, Debug)]
 pub struct Node<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its own among the pod addresses.
+    /// The node's own addresses in the pod network.
     pub addresses: &'a [IpAddr],
     /// The cluster's DNS address.
     pub dns: IpAddr,
-    /// Those that have a link.
+    /// The pods that have a network interface.
     pub pods: &'a [Pod],
 }
 
 /// A pod of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
-    /// The name of its link.
+    /// The name of the pod's network interface.
     pub link: String,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// Without one it is closed, if the cluster has any policy.
+    /// A pod without an identity is denied all traffic if the cluster has any policy.
     pub identity: Option<Arc<Identity>>,
 }
 
-/// What [`Compiler::compile`] gives.
+/// The result of [`Compiler::compile`].
 #[derive(Clone, Debug, Default)]
 pub struct CompiledRules {
-    /// For the kernel.
+    /// The rules to program into the kernel.
     pub rules: Rules,
-    /// The links of pods that are left out of them, and why.
+    /// The interfaces of pods that are omitted from the rules and therefore blocked, with the reason.
     pub closed: BTreeMap<String, DenyReason>,
-    /// The namespaces with a pod that got only some of its rules: it has more than [`RULES_MAX`], or its namespace too many in all.
+    /// Namespaces in which a pod's rules were truncated, because the pod exceeds [`RULES_MAX`] or the namespace exceeds its total limit.
     pub cut: BTreeSet<String>,
 }
 
-/// Why a pod is closed.
+/// The reason all of a pod's traffic is denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DenyReason {
-    /// Nobody knows who it is.
+    /// The pod's identity is not known.
     Unknown,
-    /// Other nodes still take this address of it for an earlier pod's.
+    /// Other nodes still attribute this address to a previous pod.
     Inherited(IpAddr),
 }
 
-/// Remembers what need not be worked out again. The rules mean the same without that.
+/// Incremental policy compiler. Its caches do not affect the meaning of the rules.
 #[derive(Debug, Default)]
 pub struct Compiler {
     groups: Groups,
     namespaces: ByName<Labels>,
-    /// By the node, with the roster that they are of.
+    /// Group members by node, with the PodRoster they were computed from.
     members: BTreeMap<Arc<str>, (Arc<PodRoster>, Members)>,
 }
 
 impl Compiler {
-    /// The rules of a node.
+    /// Compiles the rules for a node.
     pub fn compile(&mut self, cluster: Cluster<'_>, node: Node<'_>) -> CompiledRules {
         let mut compiled = CompiledRules::default();
         let before = self.groups.begin();
@@ -150,7 +148,7 @@ impl Compiler {
         for (identity, addresses) in open {
             self.groups.add(&mut own, &self.namespaces, identity, addresses.iter().copied());
         }
-        // Of all that the node sends its own pods, only the gateway's is judged.
+        // Gateway traffic is the only traffic from a node to its own pods that is subject to policy.
         self.groups.add_gateway(&mut own, &self.namespaces, node.addresses);
         compiled.rules.members.insert(node.name.into(), Arc::new(own));
         compiled
@@ -176,8 +174,8 @@ impl Compiler {
     }
 }
 
-/// The addresses that the node's roster still gives to pods that have left it. One that is still here waits for nobody: its status,
-/// which the roster follows, is written when it is open.
+/// Returns the addresses that the node's PodRoster still assigns to removed pods. Pods still on the node are excluded: the PodRoster
+/// follows pod status, which is only written once the pod is unblocked.
 fn inherited(cluster: Cluster<'_>, node: Node<'_>) -> BTreeSet<IpAddr> {
     let roster = cluster.rosters.get(node.name).filter(|_| !cluster.policies.is_empty());
     let listed = roster.into_iter().flat_map(|it| &it.identities).flat_map(|alike| &alike.pods);

@@ -1,4 +1,4 @@
-//! The groups of pods that a node's rules name, and who is in them. Rules that name the same pods share a group.
+//! Pod groups (address sets) referenced by a node's NetworkPolicy rules, and their members. Rules that select the same pods share a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,28 +9,28 @@ use podium_network_policy::{Direction, Identity, Labels, Protocol, Rule, Selecti
 
 use crate::ByName;
 
-/// Who is in a group.
+/// Defines the members of a group.
 #[derive(Debug)]
 pub(crate) enum GroupSelector {
-    /// Pods that one of these has, as the peers of a rule in this direction.
+    /// Pods that match any of the selections, as peers of a rule in this direction.
     Pods(Vec<Selection>, Direction),
-    /// The peers of a rule that have ports of these names, at those ports.
+    /// A rule's peers that have these named ports, with the resolved port numbers.
     Listeners(Rule, Vec<(Protocol, String)>),
 }
 
-/// See the module.
+/// The pod groups in use on a node.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    /// By how they are written: selectors have no order.
+    /// Keyed by the selector's debug representation, because selectors cannot be ordered.
     wanted: BTreeMap<String, (Group, GroupSelector)>,
-    /// Those that the compilation under way has asked for.
+    /// The groups referenced by the current compilation.
     asked: BTreeSet<Group>,
-    /// No number is given twice.
+    /// The last allocated group ID. IDs are never reused.
     given: u64,
 }
 
 impl Groups {
-    /// Begins a compilation, and gives the groups of the last.
+    /// Starts a compilation and returns the groups of the previous one.
     pub(crate) fn begin(&mut self) -> BTreeSet<Group> {
         std::mem::take(&mut self.asked)
     }
@@ -44,7 +44,7 @@ impl Groups {
         *group
     }
 
-    /// Forgets the groups that were not asked for, and gives the others.
+    /// Drops unreferenced groups and returns the rest.
     pub(crate) fn end(&mut self) -> BTreeSet<Group> {
         self.wanted.retain(|_, (group, _)| self.asked.contains(group));
         self.asked.clone()
@@ -54,7 +54,7 @@ impl Groups {
         self.wanted.is_empty()
     }
 
-    /// Those that another node has.
+    /// Computes the group memberships of another node's pods.
     pub(crate) fn members(
         &self,
         namespaces: &ByName<Labels>,
@@ -76,7 +76,7 @@ impl Groups {
         members
     }
 
-    /// Puts the addresses of pods that are alike into their groups.
+    /// Adds the addresses of pods that share an identity to the matching groups.
     pub(crate) fn add(
         &self,
         members: &mut BTreeSet<Member>,
@@ -112,7 +112,7 @@ impl Groups {
         }
     }
 
-    /// A gateway is a client only: as a server it has its node's addresses, and to allow it would be to allow the node.
+    /// Adds the gateway as a traffic source only. It uses its node's addresses, so allowing it as a destination would allow the node.
     pub(crate) fn add_gateway(
         &self,
         members: &mut BTreeSet<Member>,
@@ -135,7 +135,7 @@ impl Groups {
     }
 }
 
-/// The data path's word for a protocol.
+/// Converts a protocol to the data plane's type.
 pub(crate) fn in_packets(protocol: Protocol) -> podium_dataplane::Protocol {
     match protocol {
         Protocol::Tcp => podium_dataplane::Protocol::Tcp,

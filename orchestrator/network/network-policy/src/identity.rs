@@ -1,4 +1,4 @@
-//! All that policies can ask of a pod.
+//! Pod identity: the namespace, labels and named ports that a NetworkPolicy can match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// By the API's word for it; where nothing is said, it is TCP.
+    /// Parses an API protocol name. An empty name means TCP.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         match name {
@@ -39,42 +39,39 @@ impl Protocol {
         }
     }
 
-    /// That of a port of a container or a policy.
+    /// Returns the protocol of a container port or policy port.
     pub(crate) fn of(port: &Value) -> Option<Self> {
         Self::named(port["protocol"].as_str().unwrap_or_default())
     }
 }
 
-/// A port of a container that has a name.
+/// A named container port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamedPort {
-    /// Its name.
     pub name: String,
-    /// Its protocol.
     pub protocol: Protocol,
-    /// Its number.
     pub port: u16,
 }
 
-/// See the module.
+/// The pod attributes that a NetworkPolicy can match.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Identity {
     /// The pod's namespace.
     pub namespace: String,
-    /// Its labels, as far as their values are known.
+    /// The labels whose values are known.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// The keys of the rest. Whoever asks for such a value does not select the pod, whatever they ask.
+    /// The keys of labels whose values are unknown. A selector that depends on such a value never matches.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub other_labels: BTreeSet<String>,
-    /// The named ports of its containers and sidecars.
+    /// The named ports of the pod's containers and sidecars.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<NamedPort>,
 }
 
 impl Identity {
-    /// That of a Pod.
+    /// Extracts the identity of a Pod.
     #[must_use]
     pub fn of(pod: &Value) -> Self {
         let first = list_at(pod, &["spec", "initContainers"]).iter();
@@ -93,13 +90,13 @@ impl Identity {
         }
     }
 
-    /// Whom rules for ingress see in a node's gateway.
+    /// The identity that ingress rules see for a node's gateway.
     #[must_use]
     pub fn gateway() -> Self {
         Self::of_the_system("app.kubernetes.io/name", "podium-gateway")
     }
 
-    /// Whom rules for egress see at the cluster's DNS address: the pods that answer there in other clusters.
+    /// The identity that egress rules see at the cluster DNS address: that of kube-dns (CoreDNS) pods in a standard cluster.
     #[must_use]
     pub fn names() -> Self {
         let port = |name: &str, protocol| NamedPort { name: name.to_owned(), protocol, port: 53 };
@@ -112,7 +109,7 @@ impl Identity {
         Self { namespace: namespace::SYSTEM.to_owned(), labels, ..Self::default() }
     }
 
-    /// The numbers of its ports of a name; several containers may have one.
+    /// Returns the port numbers with this name. Several containers may use the same name.
     pub fn ports_named<'a>(
         &'a self,
         name: &'a str,
@@ -124,7 +121,7 @@ impl Identity {
             .map(|it| it.port)
     }
 
-    /// Whether its labels are known to meet a selector.
+    /// Returns whether the pod's labels are known to match a selector.
     pub(crate) fn meets(&self, selector: &LabelSelector) -> bool {
         let known = |key: &str| self.labels.get(key).map(String::as_str);
         let is_open = |it: &Requirement| {
@@ -141,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_whose_value_is_not_known_is_there_and_meets_nothing_else() {
+    fn label_with_unknown_value_matches_only_exists() {
         let pod = Identity { other_labels: ["tier".to_owned()].into(), ..Identity::default() };
         for (selector, meets) in [
             ("tier", true),

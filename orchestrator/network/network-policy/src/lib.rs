@@ -1,9 +1,9 @@
-//! What NetworkPolicies mean: who may open a connection to whom, and which policy says so. Pure.
+//! NetworkPolicy evaluation: decides whether a connection is allowed, and by which policy. Does no I/O.
 //!
-//! A [`Policy`] is the object, read once. An [`Identity`] is all that policies can ask of a pod; nodes learn those of each other's
-//! pods from a [`pod_roster`]. [`judge`] answers for one connection.
+//! A [`Policy`] is a parsed NetworkPolicy. An [`Identity`] holds the pod attributes that policies can match; nodes learn the identities of
+//! remote pods from a [`pod_roster`]. [`judge`] evaluates one connection.
 //!
-//! Deliberately elsewhere: the same answer for all connections at once, as rules for a kernel (`podium-network-policy-rules`).
+//! `podium-network-policy-rules` compiles the same decisions into kernel rules for all connections.
 //!
 //! Specification: Kubernetes' `networking.k8s.io/v1` NetworkPolicy.
 
@@ -18,5 +18,5 @@ pub use identity::{Identity, Labels, NamedPort, Protocol, labels_of};
 pub use policy::{Direction, IpBlock, Peer, Policy, Port, Rule, Selection};
 pub use verdict::{ConnectionEnd, PolicyDecision, Verdict, judge};
 
-/// The label of a namespace, with the value `allow`, whose pods may ask their cloud's metadata service.
+/// Namespace label. The value `allow` lets the namespace's pods reach the cloud metadata service.
 pub const METADATA_LABEL: &str = "podium.dev/cloud-metadata";

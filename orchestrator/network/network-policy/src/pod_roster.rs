@@ -1,9 +1,9 @@
-//! What a node is told of another node's pods: the object PodRoster.
+//! PodRoster: the per-node list of pod identities and addresses that other nodes use to enforce NetworkPolicy.
 //!
-//! It has no spec of a pod and no name; of labels, the values that policies ask for. The leader makes it from the pods, so a node
-//! cannot say who its pods are, and of their addresses it takes only those in the node's own ranges.
+//! It contains no pod specs or names, and only the label values that policies refer to. The leader builds it from Pod objects, so a node
+//! cannot forge its pods' identities, and includes only addresses within the node's pod CIDRs.
 //!
-//! Invariant: a roster that is older than a policy may make it allow too little, never too much ([`Identity::other_labels`]).
+//! Invariant: a PodRoster that is older than a policy may allow too little, but never too much ([`Identity::other_labels`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,43 +16,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Identity, Labels, NamedPort};
 
-/// A pod whose identity takes more as JSON is left out. With that the 253 pods of a node fit into one object, whatever a tenant
-/// writes into them: a roster that could not be written would go on naming pods that are gone.
+/// Maximum JSON size of an identity; pods with a larger one are omitted. This ensures that a node's 253 pods fit in one object, whatever
+/// tenants write. A PodRoster too large to update would keep listing deleted pods.
 const IDENTITY_BYTES_MAX: usize = 3 * 1024;
 
-/// See the module.
+/// The identities and addresses of one node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodRoster {
-    /// Its name is the node's.
+    /// The object is named after the node.
     pub metadata: ObjectMeta,
-    /// In their order.
+    /// Sorted by identity.
     pub identities: Vec<IdentityGroup>,
 }
 
-/// Pods that no policy can tell apart.
+/// Pods that no policy can distinguish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityGroup {
-    /// What they are.
     #[serde(flatten)]
     pub identity: Identity,
-    /// Who they are.
     #[serde(default)]
     pub pods: Vec<RosterPod>,
 }
 
-/// One pod.
+/// A pod's entry in a PodRoster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RosterPod {
     /// Empty for the node's gateway.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// Those in its node's ranges.
+    /// The pod's addresses within its node's pod CIDRs.
     pub addresses: Vec<IpAddr>,
 }
 
-/// What policies ask of pods on other nodes.
+/// The label keys and port names that policies match on remote pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReferencedFields<'a> {
     labels: BTreeSet<&'a str>,
@@ -60,7 +58,7 @@ pub struct ReferencedFields<'a> {
 }
 
 impl<'a> ReferencedFields<'a> {
-    /// By all of these.
+    /// Collects the fields that these policies refer to.
     pub fn by(policies: impl IntoIterator<Item = &'a NetworkPolicy>) -> Self {
         let mut asked = Self::default();
         for spec in policies.into_iter().filter_map(|policy| policy.spec.as_ref()) {
@@ -81,7 +79,7 @@ impl<'a> ReferencedFields<'a> {
         asked
     }
 
-    /// What others learn of a pod.
+    /// Builds the identity that is published to other nodes.
     pub fn identity(
         &self,
         namespace: &str,
@@ -99,7 +97,8 @@ impl<'a> ReferencedFields<'a> {
     }
 }
 
-/// The pods of a node that has these ranges of addresses, and its gateway, which sends from the address that a range begins with.
+/// Groups a node's pods by identity, given the node's pod CIDRs. Includes the node's gateway, which sends from the first address of each
+/// range.
 pub fn identities(
     ranges: &[String],
     pods: impl Iterator<Item = (Identity, RosterPod)>,

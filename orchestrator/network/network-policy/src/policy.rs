@@ -1,4 +1,4 @@
-//! A NetworkPolicy, read. What cannot be read in one allows nothing.
+//! NetworkPolicy parsing and matching. A part that cannot be parsed allows nothing.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -10,46 +10,44 @@ use serde_json::Value;
 
 use crate::{Identity, Labels, Protocol};
 
-/// Which end of a connection a pod is.
+/// The direction of a connection, relative to a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// Others open it to the pod.
+    /// Connections to the pod.
     Ingress,
-    /// The pod opens it.
+    /// Connections from the pod.
     Egress,
 }
 
-/// See the module.
+/// A parsed NetworkPolicy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
     pods: LabelSelector,
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
 }
 
-/// Allows what has one of its peers at the other end, and goes to one of its ports.
+/// An ingress or egress rule. Allows connections that match one of its peers and one of its ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Without a list, anybody.
+    /// `None` matches every peer.
     pub peers: Option<Vec<Peer>>,
-    /// Without a list, any port, and protocols that have none.
+    /// `None` matches every port, and protocols without ports.
     pub ports: Option<Vec<Port>>,
 }
 
-/// Some who may be at the other end.
+/// A NetworkPolicyPeer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
-    /// By who they are.
+    /// Pods, selected by identity.
     Pods(Selection),
-    /// By their addresses, be they pods or not.
+    /// An address range, which may include pods.
     Block(IpBlock),
 }
 
-/// Pods, by their labels and those of their namespaces.
+/// A pod selector combined with a namespace selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selection {
     namespaces: Namespaces,
@@ -65,23 +63,23 @@ enum Namespaces {
 /// An `ipBlock`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IpBlock {
-    /// Its first and last address.
+    /// The block's full address range.
     pub whole: RangeInclusive<IpAddr>,
-    /// What is left out of those.
+    /// The excluded ranges.
     pub except: Vec<RangeInclusive<IpAddr>>,
 }
 
-/// Ports of a connection's server.
+/// Destination ports of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// By number.
+    /// A range of port numbers.
     Numbers(Protocol, RangeInclusive<u16>),
-    /// By what the server calls it.
+    /// A named port of the destination pod.
     Named(Protocol, String),
 }
 
 impl Policy {
-    /// From the object, with its defaults.
+    /// Parses a NetworkPolicy whose defaults have been applied.
     #[must_use]
     pub fn of(object: &Value) -> Self {
         let (spec, namespace) = (&object["spec"], object::namespace(object));
@@ -102,7 +100,7 @@ impl Policy {
         }
     }
 
-    /// What it allows a pod, if it isolates the pod in this direction.
+    /// Returns the rules for a pod, if this policy isolates the pod in this direction.
     #[must_use]
     pub fn rules_for(&self, pod: &Identity, direction: Direction) -> Option<&[Rule]> {
         let rules = match direction {
@@ -113,13 +111,13 @@ impl Policy {
     }
 }
 
-/// What can be read of a list that is not empty.
+/// Returns the valid entries of a list field, or `None` if the list is empty.
 fn some<T>(rule: &Value, field: &str, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     let list = list_at(rule, &[field]);
     (!list.is_empty()).then(|| list.iter().filter_map(read).collect())
 }
 
-/// One that is left out selects everything.
+/// Parses a label selector. An absent selector matches everything.
 fn selector(object: &Value) -> Option<LabelSelector> {
     match object {
         Value::Null => Some(LabelSelector::everything()),
@@ -128,7 +126,7 @@ fn selector(object: &Value) -> Option<LabelSelector> {
 }
 
 impl Rule {
-    /// Whether the other end may be at this address. If it is a pod: with this identity, and these labels of its namespace.
+    /// Returns whether the rule matches the peer at this address. For a pod, pass its identity and its namespace's labels.
     #[must_use]
     pub fn has_peer(&self, address: IpAddr, pod: Option<(&Identity, &Labels)>) -> bool {
         let is = |peer: &Peer| match peer {
@@ -138,7 +136,7 @@ impl Rule {
         self.peers.as_ref().is_none_or(|peers| peers.iter().any(is))
     }
 
-    /// Whether a connection may go to this port of a server, which has an identity if it is a pod.
+    /// Returns whether the rule matches this destination port. `server` is the destination's identity if it is a pod.
     #[must_use]
     pub fn has_port(&self, protocol: Protocol, number: u16, server: Option<&Identity>) -> bool {
         let is = |port: &Port| match port {
@@ -170,7 +168,7 @@ impl Peer {
 }
 
 impl Selection {
-    /// Whether it has a pod whose namespace has these labels.
+    /// Returns whether a pod is selected, given its namespace's labels.
     #[must_use]
     pub fn has(&self, pod: &Identity, namespace: &Labels) -> bool {
         let is_within = match &self.namespaces {
@@ -184,7 +182,7 @@ impl Selection {
 }
 
 impl IpBlock {
-    /// Whether it has an address.
+    /// Returns whether the address is in the block and not excluded.
     #[must_use]
     pub fn has(&self, address: IpAddr) -> bool {
         self.whole.contains(&address) && !self.except.iter().any(|it| it.contains(&address))

@@ -1,4 +1,4 @@
-//! Whether one connection may be opened.
+//! NetworkPolicy verdict for a single connection.
 
 use std::net::IpAddr;
 
@@ -6,18 +6,18 @@ use serde_json::Value;
 
 use crate::{Direction, Identity, Labels, Policy, Protocol, Rule, labels_of};
 
-/// One end of a connection. Of a server behind a Service it is the endpoint that counts, with its own address and port.
+/// One end of a connection. For a Service, use the endpoint's own address and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionEnd {
     address: IpAddr,
-    /// With the labels of its namespace.
+    /// The pod's identity and its namespace's labels.
     pod: Option<(Identity, Labels)>,
-    /// Whether policies can be for it, and not only name it.
+    /// True if policies can isolate this end, rather than only match it as a peer.
     is_subject: bool,
 }
 
 impl ConnectionEnd {
-    /// A Pod of this Namespace, at one of its addresses. One in its node's network is an address like any other.
+    /// A Pod in this Namespace, at one of its addresses. A hostNetwork pod is treated as a plain address.
     #[must_use]
     pub fn pod(pod: &Value, namespace: &Value, address: IpAddr) -> Self {
         if pod["spec"]["hostNetwork"] == true {
@@ -26,13 +26,13 @@ impl ConnectionEnd {
         Self { address, pod: Some((Identity::of(pod), labels_of(namespace))), is_subject: true }
     }
 
-    /// The node's own part that policies know as a pod of this Namespace: [`Identity::gateway`], [`Identity::names`].
+    /// A node component that policies treat as a pod in this Namespace: [`Identity::gateway`] or [`Identity::names`].
     #[must_use]
     pub fn part_of_node(identity: Identity, namespace: &Value, address: IpAddr) -> Self {
         Self { address, pod: Some((identity, labels_of(namespace))), is_subject: false }
     }
 
-    /// Somebody who is no pod. What a pod's own node sends it is not judged at all.
+    /// An address that is not a pod. Traffic to a pod from its own node is never subject to policy.
     #[must_use]
     pub fn address(address: IpAddr) -> Self {
         Self { address, pod: None, is_subject: false }
@@ -43,35 +43,35 @@ impl ConnectionEnd {
     }
 }
 
-/// What the policies of one end say. They are named within that end's namespace.
+/// The decision for one end of a connection. Policy names refer to that end's namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyDecision {
-    /// None is for it.
+    /// No policy selects this end.
     Open,
-    /// This one allows the connection.
+    /// The named policy allows the connection.
     Allowed(String),
-    /// These isolate it, and none of them allows the connection.
+    /// The named policies isolate the pod, and none allows the connection.
     Denied(Vec<String>),
 }
 
-/// What the policies of both ends say.
+/// The decisions for both ends of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// The client's.
+    /// The decision of the client's policies.
     pub egress: PolicyDecision,
-    /// The server's.
+    /// The decision of the server's policies.
     pub ingress: PolicyDecision,
 }
 
 impl Verdict {
-    /// Whether the connection is opened.
+    /// Returns whether the connection is allowed.
     #[must_use]
     pub fn passes(&self) -> bool {
         ![&self.egress, &self.ingress].iter().any(|it| matches!(it, PolicyDecision::Denied(_)))
     }
 }
 
-/// Whether a client may open a connection to a port of a server. It takes the policies of both their namespaces; others do no harm.
+/// Evaluates a connection from a client to a server port. `policies` must include those of both namespaces; others are ignored.
 #[must_use]
 pub fn judge(
     policies: &[Policy],
@@ -81,7 +81,7 @@ pub fn judge(
     port: u16,
 ) -> Verdict {
     let ruling = |own: &ConnectionEnd, other: &ConnectionEnd, direction| {
-        // Nothing keeps a pod from itself.
+        // A pod can always reach itself.
         let Some(pod) = own.identity().filter(|_| own.is_subject && own.address != other.address)
         else {
             return PolicyDecision::Open;
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_names_the_policy_that_allows_or_all_that_isolate() {
+    fn verdict_names_allowing_policy_or_all_isolating_policies() {
         let pod = |app: &str, last: u8| {
             let pod = json!({"metadata": {"namespace": "shop", "labels": {"app": app}},
                 "spec": {"containers": [{"ports": [{"name": "sql", "containerPort": 5432}]}]}});

@@ -1,10 +1,10 @@
-//! The API's port on a node that has no API: every connection goes on to a voter, unread.
+//! API server proxy on worker nodes: forwards each TCP connection on the API port to a voter (TLS passthrough).
 //!
-//! TLS runs between the client and the voter, whose certificate names every node of the cluster; this node sees bytes. So
-//! a client may be given any node's address, and a node that was taken over learns and forges nothing.
+//! TLS runs between the client and the voter, whose certificate lists every node. Clients can therefore use any node's address, and a
+//! compromised node can neither read nor forge traffic.
 //!
-//! So it does not know either who is a stranger: one more connection than there are places closes the oldest of the address that has
-//! the most. The voter closes those that are good for nothing, as it does with its own.
+//! The proxy cannot tell which clients are authenticated. At the connection limit it closes the oldest connection of the address that has
+//! the most. The voter closes useless connections, as it does for direct clients.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -18,16 +18,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// A voter that does not answer within this is passed over.
+/// A voter that does not accept the connection within this time is skipped.
 const CONNECT: Duration = Duration::from_secs(2);
-/// Each costs two sockets and their buffers: some 20 kB, and two descriptors.
+/// Connection limits. Each connection costs two file descriptors and about 20 kB for sockets and buffers.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
-/// After an error of accept: for a connection that was closed to be gone.
+/// Delay after an accept error, so that the evicted connection can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Errors of accept come by the thousand, and are said once in this time.
+/// Minimum interval between logged accept errors, which arrive by the thousand.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Passes connections on for ever. `voters` gives the API addresses of the voters, as they are known then.
+/// Forwards connections forever. `voters` returns the voters' current API addresses.
 pub async fn run(
     listener: TcpListener,
     voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
@@ -42,7 +42,7 @@ pub async fn run(
             Err(error) => {
                 clients.close_one();
                 if complained.is_none_or(|at| at.elapsed() > COMPLAINT_INTERVAL) {
-                    tracing::warn!(%error, "cannot accept a connection for the API");
+                    tracing::warn!(%error, "API proxy cannot accept a connection");
                     complained = Some(Instant::now());
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -56,28 +56,28 @@ pub async fn run(
             let _place = place;
             let first = turn.fetch_add(1, Ordering::Relaxed);
             let Some(mut voter) = connect(&voters(), first).await else {
-                return tracing::warn!("no voter answers; a connection for the API is closed");
+                return tracing::warn!("API proxy closed a connection: no voter is reachable");
             };
-            // Small frames of a watch are not to wait for others.
+            // Disable Nagle's algorithm, so that small watch frames are not delayed.
             let _ = (client.set_nodelay(true), voter.set_nodelay(true));
             tokio::select! {
-                // How it ends is the two ends' affair.
+                // The client and the voter handle connection errors.
                 _ = copy_bidirectional(&mut client, &mut voter) => {}
-                // Nothing is ever sent: it has to make room.
+                // Completes only when the connection is evicted; no value is ever sent.
                 _ = displaced => {}
             }
         });
     }
 }
 
-/// The first voter that answers, from the one whose turn it is.
+/// Connects to the first reachable voter, in round-robin order from `first`.
 async fn connect(voters: &[SocketAddr], first: usize) -> Option<TcpStream> {
     let start = first.checked_rem(voters.len())?;
     for voter in voters.iter().cycle().skip(start).take(voters.len()) {
         match timeout(CONNECT, TcpStream::connect(voter)).await {
             Ok(Ok(stream)) => return Some(stream),
-            Ok(Err(error)) => tracing::debug!(%voter, %error, "a voter does not answer"),
-            Err(_) => tracing::debug!(%voter, "a voter does not answer in time"),
+            Ok(Err(error)) => tracing::debug!(%voter, %error, "cannot connect to voter"),
+            Err(_) => tracing::debug!(%voter, "timed out connecting to voter"),
         }
     }
     None
@@ -97,7 +97,7 @@ mod tests {
         (listener, address)
     }
 
-    /// A voter that says its name, then repeats what it hears.
+    /// Starts a fake voter that sends its name and then echoes its input.
     async fn voter(name: &'static str) -> SocketAddr {
         let (listener, address) = listen().await;
         tokio::spawn(async move {
@@ -113,7 +113,7 @@ mod tests {
         address
     }
 
-    /// What a client of the node hears that says `word` and no more.
+    /// Sends `word` through the proxy and returns the response.
     async fn say(node: SocketAddr, word: &str) -> String {
         let mut stream = TcpStream::connect(node).await.expect("connected");
         stream.write_all(word.as_bytes()).await.expect("written");
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_go_to_the_voters_in_turn_and_past_a_dead_one() {
+    async fn api_proxy_uses_round_robin_and_skips_dead_voters() {
         let (dead, dead_address) = listen().await;
         drop(dead);
         let voters = vec![voter("a:").await, dead_address, voter("c:").await];
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_that_hold_connections_keep_nobody_out() {
+    async fn idle_clients_cannot_starve_api_proxy() {
         let voters = vec![voter("a:").await];
         let (listener, node) = listen().await;
         let door = tokio::spawn(run(listener, move || voters.clone()));
@@ -149,13 +149,13 @@ mod tests {
         }
         assert_eq!(say(node, "one").await, "a:one");
         let mut heard = Vec::new();
-        // It may have been greeted before it had to make room.
+        // The client may have received the greeting before its eviction.
         let _ = silent[0].read_to_end(&mut heard).await;
         door.abort();
     }
 
     #[tokio::test]
-    async fn without_a_voter_the_client_is_told_by_the_end_of_the_connection() {
+    async fn api_proxy_closes_connection_when_no_voter_is_available() {
         let (listener, node) = listen().await;
         let door = tokio::spawn(run(listener, Vec::new));
         let mut stream = TcpStream::connect(node).await.expect("connected");

@@ -1,8 +1,8 @@
-//! The cluster's names, as this node answers them: Services, EndpointSlices, ranges and StubDomains of its own copy of the store.
+//! Node-local cluster DNS (the counterpart of CoreDNS), served from the Services, EndpointSlices, CIDRs and StubDomains in the local store.
 //!
-//! It has a watch of its own, so no name waits for the kernel's tables, nor for another node.
+//! It has its own watches, so DNS updates wait neither for kernel programming nor for another node.
 //!
-//! Deliberately elsewhere: what the names are, and the protocol (`podium_dns`); what a pod's resolver is told (`podium_agent`).
+//! Records and the protocol are in `podium_dns`. Pod resolver configuration is in `podium_agent`.
 
 mod index;
 
@@ -29,10 +29,10 @@ use crate::ip_families;
 
 const DOMAIN: &str = "cluster.local";
 const PORT: u16 = 53;
-/// An address that is taken may be free soon: an earlier node is ending.
+/// Delay before binding again. A previous node process may hold the address while it exits.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Serves names at the cluster's DNS address from now on, and tells `observed` how that goes. `pods`: the range of all nodes' pods.
+/// Starts serving at the cluster DNS address and records statistics in `observed`. `pods` is the cluster's pod CIDR.
 pub fn start(
     store: Arc<dyn StoreHandle>,
     (address, pods): (Ipv4Addr, Cidr),
@@ -44,7 +44,7 @@ pub fn start(
     tokio::spawn(serve(SocketAddr::from((address, PORT)), names));
 }
 
-/// Keeps the zone and the upstreams as the store and the machine say.
+/// Keeps the zone and the upstream servers in sync with the store and the machine's nameservers.
 async fn keep(
     store: Arc<dyn StoreHandle>,
     names: DnsResolver,
@@ -81,7 +81,7 @@ async fn keep(
             }
             () = tokio::time::sleep(RETRY), if !is_whole => {}
         }
-        // A worker has nothing until a voter has told it the whole.
+        // A worker's cache is empty until its initial sync from a voter.
         if first == Revision::ZERO {
             first = store.local().revision();
         }
@@ -95,7 +95,7 @@ async fn keep(
     }
 }
 
-/// Addresses of these are asked of nobody else.
+/// Sets the ranges whose reverse lookups are never forwarded.
 fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &DnsResolver) {
     let all = known.values().flatten().chain([&pods]);
     names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
@@ -111,7 +111,7 @@ fn rename(touched: &BTreeSet<Id>, catalogue: &DnsIndex, names: &DnsResolver) {
     }
 }
 
-/// Those of a ServiceCIDR, of either family, and what it says of pods.
+/// Returns a ServiceCIDR's ranges in both families, and its annotated pod CIDR.
 fn networks(range: &Value) -> Vec<Cidr> {
     let services = list_at(range, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
     services.chain(annotation(range, POD_CIDR)).filter_map(|it| it.parse().ok()).collect()

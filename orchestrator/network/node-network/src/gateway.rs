@@ -1,12 +1,13 @@
-//! Ingresses and Gateways, served: every node translates them and tells its own process; the one that leads says how they stand.
+//! Ingress and Gateway API controller loop. Every node translates the objects and configures its gateway process; the leader also writes
+//! statuses.
 //!
 //! ```text
-//!  store ──► podium_routes ──► table, endpoints ──► process ──► Progress: what has left is out of the gateway too
-//!                  └─► statuses, Events ──► leader
+//! store ─► translation ─► table, endpoints ─► gateway process ─► endpoint draining progress
+//! store ─► translation ─► statuses, Events ─► status writer (leader only)
 //! ```
 //!
-//! While Podium has nothing to serve, five kinds are watched and nothing else is there. Otherwise all of the store is, and the cluster is
-//! translated again when something changes that was read for it; an EndpointSlice changes its backends alone.
+//! While there is nothing to serve, only watches on five kinds run. Otherwise the entire store is watched, and translation reruns when an
+//! object that it read changes. An EndpointSlice change updates only the affected backends.
 
 mod panic_containment;
 pub mod process;
@@ -33,20 +34,20 @@ use process::Process;
 use status_writer::Leader;
 use store_reader::{ReadSet, Slices, TrackingReader};
 
-/// All objects.
+/// The key prefix of all objects.
 const ROOT: &str = "/registry/";
 
-/// See the module.
+/// The gateway controller of one node.
 pub struct Gateway {
     pub store: Arc<dyn StoreHandle>,
     pub clock: Arc<dyn Clock>,
     pub progress: Arc<DrainProgress>,
     pub process: Process,
-    /// None on a worker.
+    /// The status writer; `None` on a worker.
     pub leader: Option<Leader>,
 }
 
-/// What is kept of a translation.
+/// The state retained from the last translation.
 #[derive(Default)]
 struct AppliedRoutes {
     is_in_use: bool,
@@ -59,7 +60,7 @@ impl Gateway {
     /// Never returns.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // Until then the store here may be older than the table of a process that an earlier node has left.
+            // Until then, the local store may be older than the table of a gateway process that survived a node restart.
             self.progress.first_programmed().await;
             self.process.adopt().await;
             loop {
@@ -70,7 +71,7 @@ impl Gateway {
         })
     }
 
-    /// Returns when there is something to serve.
+    /// Waits until there is an Ingress or Gateway to serve.
     async fn rest(&mut self) {
         let follow = |of| Informer::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
         let kinds = (WITH_SECRETS, CHARTERING);
@@ -90,7 +91,7 @@ impl Gateway {
         }
     }
 
-    /// Returns when there is nothing any more.
+    /// Serves routes until no Ingress or Gateway remains.
     async fn serve(&mut self) {
         let mut all = Informer::new(Arc::clone(&self.store), ROOT.to_owned());
         let (mut served, mut slices) = (AppliedRoutes::default(), Slices::default());
@@ -129,7 +130,8 @@ impl Gateway {
         }
     }
 
-    /// Aside, as it reads all routes and may check keys. What the leader is to write is handed to it.
+    /// Translates on a blocking thread, because it reads all routes and may validate keys. On the leader, passes the plan to the status
+    /// writer.
     async fn translate(
         &self,
         mut checked: CertificateCache,
@@ -163,7 +165,7 @@ impl Gateway {
         };
         match tokio::task::spawn_blocking(work).await {
             Ok(translated) => translated,
-            // The node ends.
+            // The node process is shutting down.
             Err(_) => std::future::pending().await,
         }
     }
@@ -186,7 +188,7 @@ impl Gateway {
     }
 }
 
-/// Returns when statuses are to be planned though no object has changed.
+/// Waits until statuses must be planned again without an object change: after a leadership change or a failed write.
 async fn is_due(store: &dyn StoreHandle, leader: Option<&Leader>, standing: LeaderState) {
     let Some(leader) = leader else { return std::future::pending().await };
     tokio::select! {

@@ -1,7 +1,7 @@
-//! The cluster's ranges of addresses in both families, as they are while it runs.
+//! Dual-stack CIDR tracking: the cluster's current pod and Service ranges in IPv4 and IPv6.
 //!
-//! IPv4 is the config's, until a PodNetwork gives pods more. IPv6 comes with a ServiceCIDR that says which addresses pods get, and never goes; each node's part and each
-//! pod's address in it is the twin of that in IPv4, so nothing has to be given out or written down for it.
+//! IPv4 ranges come from the machine config until a PodNetwork expands the pod range. IPv6 is enabled, permanently, by a ServiceCIDR that
+//! specifies a pod range. Node ranges and pod addresses in IPv6 are derived from those in IPv4, so they need no allocation or storage.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use tokio::sync::watch;
 pub struct ClusterCidrs {
     pub cluster_pods: Vec<Cidr>,
     pub node_pods: Vec<Cidr>,
-    /// The config's, and those of all ServiceCIDRs.
+    /// The configured Service range and those of all ServiceCIDRs.
     pub services: Vec<Cidr>,
 }
 
 impl ClusterCidrs {
-    /// Whether they have each family that the cluster has in this view, and all its pods' addresses.
+    /// Returns whether these ranges cover every IP family and the entire pod network in this view.
     pub(crate) fn have_all_of(&self, view: &View) -> bool {
         let has_families = match self.node_pods[..] {
             [ipv4] => ipv6(view, ipv4).is_none(),
@@ -54,7 +54,7 @@ impl ClusterCidrs {
     }
 }
 
-/// The receiver has the ranges that there are now, and then every change.
+/// Returns a receiver with the current ranges and all later changes.
 pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receiver<ClusterCidrs> {
     let (sender, receiver) = watch::channel(ClusterCidrs::seen(ipv4, &store.local()));
     let mut ranges = Informer::new(Arc::clone(&store), prefix());
@@ -73,14 +73,14 @@ pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receive
     receiver
 }
 
-/// All pod addresses in IPv4, in a cluster that is known to have these. For who must not be behind the store.
+/// Returns the effective IPv4 pod CIDR, given an already known one. For callers that must not lag behind the store.
 pub(crate) fn network(view: &View, known: Cidr) -> Cidr {
     let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
     as_link(pod_network::in_force(cidr::Cidr::new(known.address, known.prefix_length), stored))
 }
 
-/// What IPv6 is to the node that has this part of the pod addresses in IPv4, if the cluster has it. For who must not be behind the
-/// store, as a receiver of [`follow`] may be.
+/// Returns the IPv6 configuration of the node with this IPv4 pod CIDR, if the cluster has IPv6. Unlike a receiver from [`follow`], it never
+/// lags behind the store.
 pub(crate) fn ipv6(view: &View, node_pods: Cidr) -> Option<FamilyConfig> {
     ipv6_of(&objects(view), node_pods)
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv6_comes_with_the_range_that_says_what_pods_get() {
+    fn ipv6_is_enabled_by_service_cidr_with_pod_range() {
         let cidr = |text: &str| text.parse::<Cidr>().expect(text);
         let ipv4 = FamilyConfig {
             node_pods: cidr("10.244.1.0/24"),

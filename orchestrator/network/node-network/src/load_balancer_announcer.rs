@@ -1,10 +1,10 @@
-//! This node's part in load balancers: it offers its links and its sessions with routers to the leader, and announces the addresses that
-//! it is chosen for.
+//! LoadBalancer address announcer (the counterpart of the MetalLB speaker). Reports this node's networks and BGP sessions to the leader,
+//! and announces the addresses assigned to the node.
 //!
-//! While the cluster has no Announcement and no BGPPeer, this is three watches: no timer, no socket and no offer.
+//! While the cluster has no Announcement or BGPPeer, only three watches run: no timers, sockets or reports.
 //!
-//! Deliberately elsewhere: who is chosen (`podium_controllers::load_balancer`), the protocols (`podium_announce`), and where the packets go
-//! ([`crate::service_proxy`]).
+//! Node selection is in `podium_controllers::load_balancer`, the protocols are in `podium_announce`, and packet forwarding is in
+//! [`crate::service_proxy`].
 
 mod bgp_sessions;
 mod fencing;
@@ -39,42 +39,42 @@ use tokio::sync::watch;
 use self::bgp_sessions::Routers;
 use self::fencing::QuorumTracker;
 
-/// The addresses that this node is chosen for.
+/// The addresses that this node is assigned to announce.
 type AssignedAddresses = BTreeMap<IpAddr, AnnouncementSpec>;
 
-/// What announcing needs.
+/// The dependencies of the announcer loop.
 pub struct Announcer {
     pub store: Arc<dyn StoreHandle>,
     pub client: SharedClient,
-    /// The node's name, and whom it hears.
+    /// Provides the node's name and the heartbeats it has received.
     pub board: Arc<HeartbeatTable>,
     pub directory: watch::Receiver<MachineDirectory>,
-    /// The machine's own.
+    /// The machine's own addresses.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// A machine that ends offers nothing.
+    /// Set during shutdown, when the machine stops offering to announce.
     pub ending: watch::Receiver<Option<Duration>>,
-    /// Told whether this node is chosen for anything.
+    /// Publishes whether any address is assigned to this node.
     pub chosen: watch::Sender<bool>,
 }
 
-/// What the store says.
+/// The objects read from the store.
 #[derive(Default)]
 struct AnnounceState {
-    /// `None` until it has said anything.
+    /// All Announcements; `None` until the initial sync.
     given: Option<BTreeMap<Id, Announcement>>,
     peers: BTreeMap<Id, BgpPeer>,
     node: Node,
 }
 
-/// The machine's links.
+/// Announcement state of the machine's network interfaces.
 #[derive(Default)]
 struct Kernel {
     responder: Option<Responder>,
-    /// What it was last told, and when.
+    /// The last applied state, and when it was applied.
     told: Option<(AnnouncedAddresses, QuorumContact, Duration)>,
-    /// `None` until it has been looked at.
+    /// The attached networks; `None` until the interfaces have been read.
     networks: Option<Vec<String>>,
-    /// What it has last refused; said once.
+    /// The last kernel error, kept so that it is logged only once.
     refusal: Option<String>,
 }
 
@@ -126,20 +126,20 @@ impl Announcer {
         ObjectKey::new(resources::NODES, "", self.board.name())
     }
 
-    /// For how long most voters have not been heard.
+    /// The time since the last contact with a majority of voters.
     fn silence(&self) -> Duration {
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
         silence_of_most(voters.map(|(name, _)| self.board.silence_of(name)).collect())
     }
 
-    /// Asks the voters whether these are still this node's. A no takes its time, so that they are not asked again at once.
+    /// Confirms with the voters that these addresses are still assigned to this node. A negative result is delayed to rate-limit retries.
     fn confirm(&self, mine: &AssignedAddresses) -> BoxFuture<'static, bool> {
         let (store, client) = (Arc::clone(&self.store), Arc::clone(&self.client));
         let (name, pause) = (json!(self.board.name()), self.board.timings().beat);
         let keys: Vec<ObjectKey> = mine.keys().copied().map(Announcement::key).collect();
         Box::pin(async move {
-            // A replica catches up by this. A mirror refuses, and is told the whole whenever it finds a voter.
+            // This read makes a replica catch up. A worker's cache rejects it, but resyncs fully whenever it connects to a voter.
             let _ = store.read().await;
             for key in &keys {
                 let given = client.get(key).await.ok().flatten().unwrap_or_default();
@@ -163,7 +163,7 @@ impl Announcer {
             .then(|| AnnounceCapabilities { networks, sessions: routers.sessions() })
     }
 
-    /// Writes the offer, and waits for the store to show it.
+    /// Writes the announce capabilities to the Node, then waits for the store to reflect them.
     fn write(&self, node: &Node, offer: Option<AnnounceCapabilities>) -> BoxFuture<'static, ()> {
         let annotations = json!({OFFER: offer.map(|offer| json!(offer).to_string())});
         let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
@@ -172,7 +172,7 @@ impl Announcer {
         let is_known = node.metadata.uid.is_some();
         Box::pin(async move {
             if is_known && let Err(refusal) = client.call(step).await {
-                tracing::debug!(%refusal, "what this node can announce is not on record yet");
+                tracing::debug!(%refusal, "cannot record this node's announce capabilities yet");
             }
             tokio::time::sleep(pause).await;
         })
@@ -190,7 +190,7 @@ impl AnnounceState {
         mine.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
     }
 
-    /// The news are of all nodes whose names begin with this one's.
+    /// The watch is by prefix, so events may include other nodes whose names start with this node's name.
     fn take_node(&mut self, name: &str, news: &InformerEvent) {
         for (_, node) in objects::<Node>(news).into_iter().filter(|(id, _)| id.1 == name) {
             self.node = node.unwrap_or_default();
@@ -199,7 +199,7 @@ impl AnnounceState {
 }
 
 impl Kernel {
-    /// Tells it what is new, and the same again from time to time.
+    /// Applies changes to the kernel, and periodically reapplies unchanged state.
     async fn follow(&mut self, drawn: AnnouncedAddresses, standing: QuorumContact, now: Duration) {
         let is_told = |(known, of, at): &(AnnouncedAddresses, QuorumContact, Duration)| {
             *known == drawn && *of == standing && now < at.saturating_add(LOOK)
@@ -222,12 +222,12 @@ impl Kernel {
         };
         let refusal = looked.await.err().map(|error| format!("{error:#}"));
         if let Some(refusal) = refusal.as_ref().filter(|it| self.refusal.as_ref() != Some(*it)) {
-            tracing::error!("cannot announce the addresses of pools: {refusal}");
+            tracing::error!("cannot announce load balancer addresses: {refusal}");
         }
         self.refusal = refusal;
     }
 
-    /// Whether it is known to draw nothing.
+    /// Returns whether it is certain that no address is being announced.
     fn rests(&self) -> bool {
         let is_empty = |(drawn, ..): &(AnnouncedAddresses, QuorumContact, Duration)| {
             *drawn == AnnouncedAddresses::default()
@@ -236,7 +236,7 @@ impl Kernel {
     }
 }
 
-/// The addresses of pools that are the API's, kept true.
+/// Watches the pool addresses that are assigned to the API server.
 pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     let mut follower = Informer::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
@@ -260,7 +260,7 @@ fn drawn(mine: &AssignedAddresses) -> AnnouncedAddresses {
     }
 }
 
-/// Hardware, and what PID 1 stacks on it; not the links of pods, nor tunnels.
+/// Returns true for physical NICs and the bonds and VLANs that PID 1 builds on them, but not for pod interfaces or tunnels.
 fn is_port(link: &Link) -> bool {
     matches!(link.kind.as_deref(), None | Some("bond" | "vlan"))
 }

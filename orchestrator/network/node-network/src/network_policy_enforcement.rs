@@ -1,14 +1,15 @@
-//! The node's filter, kept as the cluster's policies and this node's pods say.
+//! NetworkPolicy enforcement: reconciles the node firewall with the cluster's policies and the local pods.
 //!
 //! ```text
-//!  NetworkPolicies, Namespaces, PodRosters, Machines ─┐
-//!  the pods that have a link here ────────────────────┴─ one view of the store ─► podium_filter ─► kernel ─► those pods may start
+//! NetworkPolicies, Namespaces, PodRosters, Machines ─┐
+//! pods attached to this node ────────────────────────┴─ store snapshot ─► compiler ─► kernel ─► those pods may start
 //! ```
 //!
-//! An event only says "look again": all is read from one revision, so the kernel never has a mixture of two, which might allow what
-//! neither does. The view in which a pod is found has all policies that are older than the pod.
+//! Events only trigger a reconcile pass. Each pass reads a single revision, because a mix of two could allow traffic that neither allows. A
+//! snapshot that contains a pod also contains all policies older than the pod.
 //!
-//! A node that finds pods running touches nothing until it knows the cluster's present state: the kernel may know a later one than it.
+//! A node that starts with running pods changes nothing until it has caught up with the cluster, because the kernel's rules may be newer
+//! than its store.
 
 mod cache;
 pub mod drops;
@@ -37,24 +38,24 @@ use crate::overlay::caught_up;
 use cache::PolicyCache;
 pub use pod_attachment::PolicyPodNetwork;
 
-/// The kernel's modules come while the node starts, and pods wait for this.
+/// Retry interval. It is short because kernel modules load during node startup and pods are waiting.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// A pod that has a link.
+/// A pod that has a network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AttachedPod {
-    /// Where the store has it; not known of one that an earlier node has attached.
+    /// The pod's store key; `None` if a previous node process attached the pod.
     key: Option<String>,
     addresses: Vec<IpAddr>,
 }
 
-/// By the names of their links.
+/// Attached pods by interface name.
 type Links = BTreeMap<String, AttachedPod>;
 
-/// What the last look has come to for each link: the addresses that are open, or why none is.
+/// The last reconcile result per interface: the admitted addresses, or the reason the pod is blocked.
 type EnforcementState = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
-/// What the loop needs.
+/// The dependencies of the enforcement loop.
 pub struct PolicyContext {
     pub store: Arc<dyn StoreHandle>,
     /// This node's name.
@@ -68,7 +69,7 @@ pub struct PolicyContext {
     pub api_port: u16,
 }
 
-/// Keeps the kernel's filter as the store says; never returns.
+/// Keeps the kernel firewall in sync with the store. Never returns.
 async fn run(
     mut following: PolicyContext,
     mut links: watch::Receiver<Links>,
@@ -85,9 +86,9 @@ async fn run(
     let (mut namespaces, mut machines) =
         (follow(resources::NAMESPACES), follow(resources::MACHINES));
     let mut pods = follow(resources::PODS);
-    // A worker's mirror is no cluster without policies just because nobody has spoken to it yet.
+    // Wait for the initial sync, so that a worker's empty cache is not mistaken for a cluster without policies.
     policies.next().await;
-    // Nor one without IPv6. The ranges are followed for as long as the node runs.
+    // Likewise, wait for the IPv6 ranges. The CIDR watch runs as long as the node does.
     let _ = following.families.wait_for(|known| known.have_all_of(&store.local())).await;
     let mut keeper = PolicyReconciler::default();
     loop {
@@ -97,7 +98,7 @@ async fn run(
             links: links.borrow_and_update().clone(),
             addresses: following.addresses.borrow_and_update().clone(),
             api_port: following.api_port,
-            // Last: it must be no older than a pod that has a link.
+            // Take the snapshot last, so that it is no older than any attached pod.
             view: store.local(),
         };
         let looked = tokio::task::spawn_blocking(move || {
@@ -143,7 +144,7 @@ impl PolicyContext {
 
 const COMPONENT: &str = "network-policy";
 
-/// All that one look goes by.
+/// The inputs of one reconcile pass.
 struct ReconcileInputs {
     view: View,
     name: String,
@@ -153,13 +154,13 @@ struct ReconcileInputs {
     api_port: u16,
 }
 
-/// What stays between looks.
+/// The state kept between reconcile passes.
 #[derive(Default)]
 struct PolicyReconciler {
     sight: PolicyCache,
     compiler: Compiler,
     filter: Option<PolicyFilter>,
-    /// Why the kernel is not as it should be.
+    /// The error from the last attempt to program the kernel.
     refusal: Option<String>,
     /// The namespaces that are known to have too many rules.
     cut: Vec<String>,
@@ -176,7 +177,7 @@ impl PolicyReconciler {
         })
     }
 
-    /// Blocks.
+    /// Runs one reconcile pass. Blocks the thread.
     fn look(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let pods = self.sight.refresh(look);
         let own: Vec<IpAddr> =
@@ -185,15 +186,16 @@ impl PolicyReconciler {
             Node { name: &look.name, addresses: &own, dns: look.surroundings.dns, pods: &pods };
         let compiled = self.compiler.compile(self.sight.cluster(), node);
         for namespace in compiled.cut.iter().filter(|it| !self.cut.contains(it)) {
-            tracing::warn!(%namespace, "the NetworkPolicies of a pod have more than {RULES_MAX} rules, or those of its namespace too many; the rest allows nothing");
+            tracing::warn!(%namespace, "NetworkPolicy rules exceed the limit of {RULES_MAX} per pod or the namespace limit; the excess rules \
+             allow no traffic");
         }
         self.cut = compiled.cut.iter().cloned().collect();
         let refusal =
             self.apply(&look.surroundings, &compiled).err().map(|error| format!("{error:#}"));
         match &refusal {
             _ if refusal == self.refusal => {}
-            Some(why) => tracing::warn!("the filter is not as it should be: {why}"),
-            None => tracing::info!("the filter is as it should be"),
+            Some(why) => tracing::warn!("cannot program the node firewall: {why}"),
+            None => tracing::info!("node firewall is in sync"),
         }
         self.refusal = refusal;
         let standing = |link: &String, attached: &AttachedPod| match (
@@ -201,9 +203,9 @@ impl PolicyReconciler {
             compiled.closed.get(link),
         ) {
             (Some(refusal), _) => Err(refusal.clone()),
-            (None, Some(DenyReason::Unknown)) => Err("the node does not know the pod".to_owned()),
+            (None, Some(DenyReason::Unknown)) => Err("the node does not know the pod's identity".to_owned()),
             (None, Some(DenyReason::Inherited(address))) => {
-                Err(format!("other nodes still take its address {address} for an earlier pod's"))
+                Err(format!("other nodes still attribute its address {address} to a previous pod"))
             }
             (None, None) => Ok(attached.addresses.clone()),
         };
@@ -215,13 +217,13 @@ impl PolicyReconciler {
         surroundings: &NetworkRanges,
         compiled: &CompiledRules,
     ) -> anyhow::Result<()> {
-        // After a start, the ranges of IPv6 are known a moment later than the pods that have such addresses.
+        // After startup, the IPv6 ranges become known slightly later than the pods that use them.
         let has_range = |it: &IpAddr| {
             surroundings.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*it))
         };
         anyhow::ensure!(
             compiled.rules.pods.keys().all(has_range),
-            "the node does not know its ranges of addresses yet"
+            "the node does not know its pod CIDRs yet"
         );
         let filter = match &mut self.filter {
             Some(filter) => filter,

@@ -1,19 +1,19 @@
-//! The way to other nodes' pods, kept as the Machines and Nodes of the cluster say.
+//! Overlay network reconciler (comparable to flannel): programs WireGuard, VXLAN or direct routes to other nodes' pods from Machines and
+//! Nodes.
 //!
 //! ```text
-//!  Machine (key, endpoint, addresses) ─┐
-//!  Node (its part of the pod network) ─┴─ Peers ─► Overlay ─► kernel: tunnel, routes
-//!                                                     └─ largest packet ─► pods' links
+//! Machine (key, endpoint, addresses) ─┐
+//! Node (pod CIDR) ────────────────────┴─ Peers ─► Overlay ─► kernel: tunnel, routes, MTU of pod interfaces
 //! ```
 //!
-//! [`Peers`] is pure. The loop around it programs the kernel after every change of what it follows, of the machine's
-//! addresses, and of its links; it says up to which revision it has, and tries again what was refused. After a start it
-//! touches nothing until this node knows the cluster's present state: an old view would take tunnels away that are in use.
+//! [`Peers`] does no I/O. The loop programs the kernel whenever the watched objects or the machine's addresses or interfaces change, logs
+//! the applied revision, and retries failures. After startup it changes nothing until the node has caught up with the cluster, because a
+//! stale view would remove tunnels that are in use.
 //!
-//! Pods get the largest packet that passes between all machines: each says in its Machine where it has found a limit
-//! (`podium_node_health::problem_detector`). A machine behind NAT is reached through the tunnel that it keeps open, by its peers' sessions too.
+//! The pod MTU follows the smallest path MTU between machines, which each reports in its Machine (`podium_node_health::problem_detector`).
+//! A machine behind NAT is reached through the tunnel that it keeps open, for peer sessions too.
 //!
-//! The key that others encrypt to is made once and kept on STATE; [`OverlayEndpoint`] is what the Machine object says of it.
+//! The WireGuard key is generated once and stored on the STATE partition. [`OverlayEndpoint`] is the part published in the Machine.
 
 mod peers;
 
@@ -42,16 +42,16 @@ use crate::ip_families::{self, ClusterCidrs};
 use crate::overlay::peers::{Peers, Table};
 use crate::pod_network::SharedDataplane;
 
-/// The kernel's modules come while the node starts; later it refuses only what is wrong, and that may be mended.
+/// Retry interval. Kernel modules load during node startup; later failures come from invalid configuration, which may get fixed.
 const RETRY: Duration = Duration::from_secs(1);
-/// By then the modules are there, on an emulated machine too; what is still refused is worth a person's attention.
+/// Failed attempts before a warning is logged. By then kernel modules have loaded, even on an emulated machine.
 const QUIET_TRIES: u32 = 10;
-/// Links change in bursts, when a pod comes or goes; one look after the burst is enough.
+/// Debounce for interface changes, which come in bursts when a pod is added or removed.
 const SETTLE: Duration = Duration::from_millis(200);
-/// The key's file in the folder of the machine's identity.
+/// The key's file name in the machine identity directory.
 const KEY_FILE: &str = "overlay.key";
 
-/// How this node reaches others' pods, with the key in `identity`, which is made if it is not there.
+/// Returns the overlay mode. For WireGuard, loads the key from `identity` or generates it.
 pub fn mode(wanted: ConfiguredOverlay, identity: &Path) -> anyhow::Result<OverlayMode> {
     Ok(match wanted {
         ConfiguredOverlay::WireGuard => OverlayMode::WireGuard(key(&identity.join(KEY_FILE))?),
@@ -73,7 +73,7 @@ fn key(file: &Path) -> anyhow::Result<PrivateKey> {
     Ok(key)
 }
 
-/// What a Machine's spec says so that others reach its pods.
+/// The overlay fields of a Machine's spec, which other nodes use to reach its pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayEndpoint {
     public_key: Option<String>,
@@ -81,7 +81,6 @@ pub struct OverlayEndpoint {
 }
 
 impl OverlayEndpoint {
-    /// Of a node in this mode.
     pub fn new(mode: &OverlayMode) -> Self {
         let public_key = match mode {
             OverlayMode::WireGuard(key) => Some(key.public().to_string()),
@@ -90,7 +89,7 @@ impl OverlayEndpoint {
         Self { public_key, port: mode.port() }
     }
 
-    /// Writes the fields that are the overlay's into a Machine's spec; says whether one was different.
+    /// Writes the overlay fields into a Machine's spec and returns whether any changed.
     pub fn write(
         &self,
         spec: &mut Map<String, Value>,
@@ -116,23 +115,23 @@ impl OverlayEndpoint {
     }
 }
 
-/// What the loop needs.
+/// The dependencies of the overlay loop.
 pub struct OverlayContext {
     pub store: Arc<dyn StoreHandle>,
     /// This node's name.
     pub name: String,
     pub config: OverlayConfig,
     pub dataplane: SharedDataplane,
-    /// The machine's own addresses, the one that others reach first.
+    /// The machine's own addresses, starting with the one that other machines use.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     pub families: watch::Receiver<ClusterCidrs>,
-    /// Told of the ways to machines behind NAT.
+    /// Receives the tunnel addresses of machines behind NAT.
     pub machines: Arc<podium_peer::Peers>,
-    /// Told whether this kernel has what it takes. That it refuses what a single machine says of itself is another matter.
+    /// Publishes whether the kernel supports the overlay. Rejected settings of an individual peer do not count as a failure.
     pub works: watch::Sender<bool>,
 }
 
-/// Keeps the kernel's ways to other nodes as the store says; never returns.
+/// Keeps the kernel's tunnels and routes in sync with the store. Never returns.
 pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (overlay, mut links) = open(&following.config).await;
@@ -143,7 +142,7 @@ pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
         let (mut machines, mut nodes) = (follow(resources::MACHINES), follow(resources::NODES));
         let (mut has_machines, mut has_nodes) = (false, false);
         let mut peers = Peers::new(following.name.clone(), &following.config);
-        let mut complaint = "it is not programmed yet".to_owned();
+        let mut complaint = "not programmed yet".to_owned();
         let mut refusals = 0_u32;
         loop {
             let mut has_other_links = false;
@@ -168,7 +167,7 @@ pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
             let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
                 continue;
             };
-            // What has come of both kinds is in the table.
+            // The table reflects both kinds up to this revision.
             let revision = machines.progress().min(nodes.progress());
             let view = following.store.local();
             let ipv6 = ip_families::ipv6(&view, following.config.node_pods);
@@ -184,22 +183,22 @@ pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
             refusals = if found.is_empty() { 0 } else { refusals.saturating_add(1) };
             if found != complaint || refusals == QUIET_TRIES {
                 match refusals {
-                    0 => tracing::info!(%revision, "the way to other nodes' pods is whole"),
+                    0 => tracing::info!(%revision, "overlay network is in sync"),
                     1..QUIET_TRIES => {
-                        tracing::debug!(%found, "the way to other nodes' pods is not whole");
+                        tracing::debug!(%found, "overlay network is incomplete");
                     }
-                    _ => tracing::warn!("the way to other nodes' pods is not whole: {found}"),
+                    _ => tracing::warn!("overlay network is incomplete: {found}"),
                 }
                 complaint = found;
             }
-            tracing::debug!(%revision, "the way to other nodes' pods is programmed");
+            tracing::debug!(%revision, "overlay network programmed");
         }
     })
 }
 
 type Shared = Arc<Mutex<Overlay>>;
 
-/// Both fail only for lack of memory or of descriptors, which may pass.
+/// Opens the overlay and the interface watch, with retries. Both fail only for lack of memory or file descriptors, which may be temporary.
 async fn open(config: &OverlayConfig) -> (Shared, watch::Receiver<()>) {
     loop {
         let opened = Overlay::open(config.clone()).map_err(anyhow::Error::from);
@@ -211,7 +210,7 @@ async fn open(config: &OverlayConfig) -> (Shared, watch::Receiver<()>) {
     }
 }
 
-/// Changes when one of the machine's links does. The thread ends with the process.
+/// Returns a receiver that signals network interface changes. Its thread runs until the process exits.
 fn watch_links() -> anyhow::Result<watch::Receiver<()>> {
     let mut links = LinkWatch::open()?;
     let (sender, receiver) = watch::channel(());
@@ -220,7 +219,7 @@ fn watch_links() -> anyhow::Result<watch::Receiver<()>> {
             match links.wait() {
                 Ok(()) => drop(sender.send(())),
                 Err(error) => {
-                    tracing::error!("links are not watched: {:#}", anyhow!(error));
+                    tracing::error!("cannot watch network interfaces: {:#}", anyhow!(error));
                     return;
                 }
             }
@@ -229,12 +228,12 @@ fn watch_links() -> anyhow::Result<watch::Receiver<()>> {
     Ok(receiver)
 }
 
-/// Waits until this node's view of the store is no older than this moment, as far as it can know. Where nobody leads it is taken as it
-/// is: pods reach each other all the same.
+/// Waits until the local store is up to date, as far as the node can tell. Without a leader the local state is used as is, so that pods
+/// stay connected.
 pub(crate) async fn caught_up(store: &dyn StoreHandle) {
     loop {
         let status = store.status();
-        // A node without a replica cannot ask, but what it gets at first is the whole of its share.
+        // A node without a replica cannot do a consistent read, but its initial sync is a complete node-scoped snapshot.
         if status.role == Role::Learner && status.applied > Revision(0) {
             return;
         }
@@ -246,7 +245,7 @@ pub(crate) async fn caught_up(store: &dyn StoreHandle) {
     }
 }
 
-/// Done when links have changed and are at rest again. `has_changed` is for who does not wait for that.
+/// Waits until interfaces have changed and settled. `has_changed` is set immediately, for callers that cancel the wait.
 async fn changed(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
     match links.changed().await {
         Ok(()) => {
@@ -254,12 +253,12 @@ async fn changed(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
             tokio::time::sleep(SETTLE).await;
             links.borrow_and_update();
         }
-        // Nobody watches any more.
+        // The watcher thread has exited.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Brings the kernel to the table; what it refused of that comes back as text, which is empty if all is well.
+/// Programs the table into the kernel. Returns a description of the rejected entries, which is empty on success.
 async fn program(
     overlay: &Shared,
     dataplane: &SharedDataplane,
@@ -271,12 +270,12 @@ async fn program(
         let mut problems = table.ignored;
         let mut overlay = overlay.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(ipv6) = ipv6 {
-            // IPv4 does not wait for what fails here.
+            // An IPv6 failure must not block IPv4.
             let added = dataplane.lock().unwrap_or_else(PoisonError::into_inner).add_family(ipv6);
             problems.extend(added.err().map(|error| format!("IPv6: {:#}", anyhow!(error))));
             overlay.add_ipv6(ipv6.cluster_pods);
         }
-        // Before there is a way to a pod, what goes there is not masqueraded.
+        // Exempt the pod network from masquerading before adding routes to it.
         dataplane.lock().unwrap_or_else(PoisonError::into_inner).apply_network(network)?;
         overlay.set_network(network);
         overlay.set_underlay(table.underlay);
@@ -284,9 +283,9 @@ async fn program(
         problems.extend(applied.refused.into_iter().map(|it| format!("{:#}", anyhow!(it))));
         if applied.changed > 0 {
             let (peers, changed, mtu) = (table.peers.len(), applied.changed, applied.mtu_bytes);
-            tracing::info!(peers, changed, mtu, "the way to other nodes' pods has changed");
+            tracing::info!(peers, changed, mtu, "overlay network updated");
         }
-        // No answer would find its way through NAT to a pod's own address.
+        // Replies to a pod's own address could not pass through NAT.
         let peers = table.peers.values().filter(|_| !table.underlay.behind_nat);
         let nodes: BTreeSet<IpAddr> = peers.flat_map(|peer| &peer.addresses).copied().collect();
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
@@ -303,7 +302,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_key_is_made_once() {
+    fn wireguard_key_is_generated_once() {
         let folder = tempfile::tempdir().expect("a folder");
         let made = mode(ConfiguredOverlay::WireGuard, folder.path()).expect("made");
         assert_eq!(mode(ConfiguredOverlay::WireGuard, folder.path()).expect("read"), made);
@@ -313,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_is_made_for_what_is_not_encrypted() {
+    fn unencrypted_overlay_generates_no_key() {
         let folder = tempfile::tempdir().expect("a folder");
         assert_eq!(
             mode(ConfiguredOverlay::Vxlan, folder.path()).expect("a mode"),
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_follows_the_address_and_leaves_other_fields_alone() {
+    fn published_endpoint_tracks_address_and_preserves_other_fields() {
         let published = OverlayEndpoint::new(&OverlayMode::Vxlan);
         let mut spec = Map::from_iter([
             ("identityKey".to_owned(), json!("k")),

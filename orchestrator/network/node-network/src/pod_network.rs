@@ -1,10 +1,9 @@
-//! Pods' addresses and links: the agent's view of the data path.
+//! Pod network attachment and IP address management (the counterpart of a CNI plugin with host-local IPAM).
 //!
-//! Addresses come out of the node's part of the pod network, one after the other, so that an address rests as long as
-//! possible before another pod gets it. Who has which is written down before it is used. A record that is lost costs no pod
-//! its address as long as the kernel has its link.
+//! IPv4 addresses are allocated round-robin from the node's pod CIDR, to delay reuse as long as possible. Each allocation is persisted
+//! before use. If the record is lost, a pod keeps its address as long as its interface exists in the kernel.
 //!
-//! That is IPv4. A pod that is attached while the cluster has IPv6 also gets its address' twin ([`crate::ip_families`]).
+//! In a dual-stack cluster, a newly attached pod also gets an IPv6 address derived from its IPv4 address ([`crate::ip_families`]).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,23 +25,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::ip_families;
 
-/// Shared with the part that programs services.
+/// The data plane handle, shared with the service proxy.
 pub type SharedDataplane = Arc<Mutex<Dataplane>>;
 
-/// Who has which address. On the disk as JSON: it is read by people when things go wrong.
+/// Pod IP allocations. Stored as JSON so that operators can read them when debugging.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Addresses {
-    /// By the pod's uid.
+    /// Addresses by pod UID.
     taken: BTreeMap<String, Ipv4Addr>,
-    /// The one given last.
+    /// The most recently allocated address.
     last: Option<Ipv4Addr>,
-    /// What the kernel has and no record explains, by the names of pods' links.
+    /// Addresses found in the kernel but not in the record, by interface name.
     #[serde(skip)]
     unexplained: BTreeMap<String, Ipv4Addr>,
 }
 
 impl Addresses {
-    /// What a file holds. One that cannot be read is set aside: it is no reason for a node not to start.
+    /// Loads the allocations. An unreadable file is moved aside, so that it does not prevent the node from starting.
     fn read(file: &Path) -> Self {
         let known = atomic_file::read(file).map_err(anyhow::Error::from);
         let parse = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(anyhow::Error::from);
@@ -52,13 +51,13 @@ impl Addresses {
                 let aside = file.with_extension("damaged");
                 let kept = std::fs::rename(file, &aside).is_ok().then_some(aside);
                 tracing::error!(file = %file.display(), ?kept, error = format!("{error:#}"),
-                    "which pod has which address cannot be read; the kernel is asked instead");
+                    "cannot read pod IP allocations; recovering them from the kernel");
                 Self::default()
             }
         }
     }
 
-    /// Takes in what the kernel has.
+    /// Records the addresses in the kernel that have no allocation.
     fn explain(&mut self, attached: BTreeMap<String, Vec<IpAddr>>) {
         let is_known = |link: &String| self.taken.keys().any(|pod| link_name(pod) == *link);
         let of_ipv4 = |address: IpAddr| match address {
@@ -71,7 +70,7 @@ impl Addresses {
             .collect();
     }
 
-    /// Gives a pod back what it has in the kernel.
+    /// Restores a pod's allocation from its address in the kernel.
     fn recover(&mut self, pod: &str) {
         if let Some(address) = self.unexplained.remove(&link_name(pod)) {
             self.taken.insert(pod.to_owned(), address);
@@ -82,7 +81,7 @@ impl Addresses {
         self.taken.values().chain(self.unexplained.values()).any(|taken| *taken == address)
     }
 
-    /// The pod's address: the one it has, or the next free one after the last given.
+    /// Returns the pod's existing address, or allocates the next free one.
     fn take(&mut self, pod: &str, range: Cidr) -> anyhow::Result<Ipv4Addr> {
         self.recover(pod);
         if let Some(address) = self.taken.get(pod) {
@@ -101,13 +100,13 @@ impl Addresses {
     }
 }
 
-/// The first and last address for pods: not the network's, not the node's, not the broadcast address.
+/// Returns the first and last pod address, excluding the network, node and broadcast addresses.
 fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
     let IpAddr::V4(network) = range.network().address else { bail!("{range} is not IPv4") };
     let size =
         1u32.checked_shl(32_u32.saturating_sub(u32::from(range.prefix_length))).unwrap_or(u32::MAX);
     if size < 4 {
-        bail!("{range} has no room for pods");
+        bail!("pod CIDR {range} is too small for any pod");
     }
     Ok((
         u32::from(network).saturating_add(2),
@@ -115,13 +114,13 @@ fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
     ))
 }
 
-/// A pod's address, and its twin if the cluster has IPv6.
+/// Returns a pod's IPv4 address and, in a dual-stack cluster, the derived IPv6 address.
 fn both(address: Ipv4Addr, ipv6: Option<FamilyConfig>) -> Vec<IpAddr> {
     let twin = ipv6.and_then(|ipv6| ipv6.cluster_pods.twin(Cidr::v4(address, 32)));
     std::iter::once(address.into()).chain(twin.map(|twin| twin.address)).collect()
 }
 
-/// Pods on the data path.
+/// Attaches pods to the data plane.
 pub struct Network {
     dataplane: SharedDataplane,
     range: Cidr,
@@ -132,8 +131,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Reads who has which address from `file`, and from the kernel what is missing there. When a pod is out of its Services
-    /// follows from the store and the progress of service tables.
+    /// Loads the allocations from `file` and recovers missing ones from the kernel. The store and the service proxy's progress determine
+    /// when a pod has been drained from its Services.
     pub fn open(
         dataplane: SharedDataplane,
         range: Cidr,
@@ -143,7 +142,7 @@ impl Network {
         bounds(range)?;
         let mut addresses = Addresses::read(&file);
         let attached = dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
-        addresses.explain(attached.context("look for pods' links")?);
+        addresses.explain(attached.context("list pod network interfaces")?);
         let addresses = Arc::new(Mutex::new(addresses));
         Ok(Self { dataplane, range, file, addresses, store, progress })
     }
@@ -152,7 +151,7 @@ impl Network {
         ip_families::ipv6(&self.store.local(), self.range)
     }
 
-    /// Runs `work` where it may block.
+    /// Runs `work` on a blocking thread.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Dataplane, &mut Addresses, Cidr, &Path) -> anyhow::Result<T>
@@ -162,7 +161,7 @@ impl Network {
         let (dataplane, addresses) = (Arc::clone(&self.dataplane), Arc::clone(&self.addresses));
         let (range, file) = (self.range, self.file.clone());
         let done = tokio::task::spawn_blocking(move || {
-            // A holder that panicked left what is on the disk and in the kernel, which every call looks at anew.
+            // Lock poisoning is harmless: every call re-examines the state on disk and in the kernel.
             let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
             let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
             work(&mut dataplane, &mut addresses, range, &file)
@@ -196,7 +195,7 @@ fn disconnect(
     address: Ipv4Addr,
     ipv6: Option<FamilyConfig>,
 ) -> anyhow::Result<()> {
-    // An earlier node may have given the pod a twin, and this one not have come to IPv6 yet.
+    // A previous node process may have given the pod an IPv6 address, while this one has not enabled IPv6 yet.
     ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
     Ok(dataplane.detach_pod(link, &both(address, ipv6))?)
 }
@@ -217,7 +216,7 @@ impl PodNetwork for Network {
             let given = both(address, ipv6);
             let link = PodLink { name: &name, namespace: opened.as_fd(), addresses: &given };
             if dataplane.attach_pod(&link).is_err() {
-                // A link of that name may lead into a namespace that is gone: the pod's sandbox was made anew.
+                // If the pod sandbox was recreated, an interface with this name may still lead to the old network namespace.
                 dataplane.detach_pod(&name, &given)?;
                 dataplane.attach_pod(&link)?;
             }
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_keeps_its_address_and_no_two_share_one() {
+    fn pod_addresses_are_stable_and_unique() {
         let mut addresses = Addresses::default();
         let range = range("10.244.0.0/24");
         let one = addresses.take("one", range).expect("an address");
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freed_address_rests_until_all_others_were_used() {
+    fn released_address_is_reused_last() {
         let mut addresses = Addresses::default();
         let range = range("10.244.0.0/29");
         let first = addresses.take("0", range).expect("an address");
@@ -296,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_costs_no_pod_its_address() {
+    fn pods_keep_addresses_when_allocation_file_is_corrupt() {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("addresses.json");
         std::fs::write(&file, "{\"taken\": {\"one").expect("half a file");
@@ -314,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_room_is_refused() {
+    fn too_small_pod_cidr_is_rejected() {
         assert!(bounds(range("10.244.0.0/31")).is_err());
         assert!(bounds(range("10.244.0.0/30")).is_ok());
     }

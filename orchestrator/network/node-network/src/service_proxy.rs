@@ -1,14 +1,15 @@
-//! Services and their endpoints, as the kernel of this node sees them. Their names are [`crate::dns`].
+//! Service proxy (the counterpart of kube-proxy): programs Services and their endpoints into the node's kernel. Service DNS is in
+//! [`crate::dns`].
 //!
 //! ```text
-//!  Services, slices, nodes ─► catalogue ─► rows of one Service ─┬─► claims: one row for each address ─► the kernel
-//!  pods ─► host_ports ──────────────────────────────────────────┘
-//!                             catalogue ─► health: whether this node has endpoints, for balancers
+//! Services, slices, nodes ─► index ─► entries per Service ─┬─► reservations: one entry per address ─► kernel
+//! pods ─► host_ports ──────────────────────────────────────┘
+//! index ─► health checks: report local endpoints to load balancers
 //! ```
 //!
-//! All of that but the answering is pure, and each part hands on what has changed and nothing else: a change costs as much as its own
-//! Service is large. The loop around them programs the kernel, and says up to which revision it has. From which ranges the addresses are
-//! comes by itself ([`service_cidrs`]): it matters to those only who ask an address that no service has.
+//! Of these stages only the health check server does I/O. Each passes on only what changed, so an update costs in proportion to the size of
+//! its Service. The loop programs the kernel and reports the applied revision. Service ranges are synced separately ([`service_cidrs`]),
+//! since they affect only traffic to unallocated addresses.
 
 mod entries;
 mod health_check_node_port;
@@ -39,21 +40,21 @@ use self::sctp::Sctp;
 use crate::ip_families::ClusterCidrs;
 use crate::pod_network::SharedDataplane;
 
-/// The kernel refuses only for lack of memory, or because of a bug; both may pass.
+/// Retry interval. The kernel rejects an update only for lack of memory or because of a bug; either may be temporary.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What changes about a node while it runs: the machine's addresses, and the cluster's ranges.
+/// The node settings that change at runtime: the machine's addresses and the cluster's CIDRs.
 pub type NodeNetwork = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCidrs>);
 
-/// The revision from which on the store here is not older than what an earlier node programmed, and told the voters: a worker's
-/// mirror is empty until a voter has told it the whole, and a replica may be behind. Where nobody leads it is taken as it is.
+/// Returns a revision no older than what a previous node process programmed and reported to the voters. A worker's cache is empty until its
+/// initial sync, and a replica may lag. Without a leader the local state is used as is.
 async fn catch_up(store: &dyn StoreHandle) -> Revision {
     first_known(store).await;
     let _ = store.read().await;
     store.local().revision()
 }
 
-/// Keeps the kernel as the store says, and tells how far it is; never returns.
+/// Keeps the kernel in sync with the store and reports progress. Never returns.
 pub fn run(
     store: Arc<dyn StoreHandle>,
     here: ThisNode,
@@ -74,7 +75,7 @@ pub fn run(
             (follow(resources::SERVICES), follow(resources::ENDPOINT_SLICES));
         let (mut pods, mut nodes) = (follow(resources::PODS), follow(resources::NODES));
         let mut given = follow(resources::ANNOUNCEMENTS);
-        // The kernel still has what an earlier node programmed: it is changed only when all views are whole, and not older.
+        // The kernel still has the previous node process's rules. Change them only once all informers have synced and caught up.
         let (mut caught_up, mut first) = (pin!(catch_up(&*store)), None);
         let mut due = true;
         loop {
@@ -99,7 +100,7 @@ pub fn run(
                 revision = &mut caught_up, if first.is_none() => first = Some(revision),
                 () = tokio::time::sleep(RETRY), if due => {}
             }
-            // What has come of both kinds is in the catalogue.
+            // The index reflects both kinds up to this revision.
             let revision = services.progress().min(slices.progress());
             let others = pods.progress().min(nodes.progress()).min(given.progress());
             if first.is_none_or(|first| revision.min(others) < first) {
@@ -118,7 +119,7 @@ pub fn run(
     })
 }
 
-/// `false`: to be tried again.
+/// Runs a data plane update. Returns `false` if it must be retried.
 async fn program<T: Send + 'static>(
     dataplane: &SharedDataplane,
     what: &str,

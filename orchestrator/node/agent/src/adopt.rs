@@ -1,7 +1,7 @@
-//! What an earlier run of the node program, or an earlier boot, left on this node.
+//! Pod recovery after a restart of the node process or a reboot.
 //!
-//! Found before the first change is taken: records on disk, and shims that still run. A shim that does not answer is
-//! dead or as good as dead; its pod is killed whole here, once, so that nothing of it runs twice later.
+//! Before handling the first change, the agent scans for pod records on disk and for running shims. An unresponsive shim is treated as
+//! dead: all processes of its pod are killed here, once, so that no container runs twice later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,16 +24,16 @@ use crate::records;
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
 
-/// One pod as it was found.
+/// A pod found by the startup scan.
 pub(crate) struct RecoveredPod {
     pub(crate) record: Option<PodRecord>,
-    /// How its shim is, and its changes from then on; `None` if there is none that answers.
+    /// The shim's current status and a subscription to its events. `None` if no shim responds.
     pub(crate) shim: Option<(protocol::PodStatus, Subscription)>,
-    /// The shim's folder is there: it ran in this boot.
+    /// True if the shim's directory exists, which means that the pod ran during this boot.
     pub(crate) this_boot: bool,
 }
 
-/// Looks for everything that is left of pods.
+/// Scans for leftover pod records and shims.
 pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, RecoveredPod>> {
     let mut records: BTreeMap<_, _> = records::scan(&config.state_dir)?.into_iter().collect();
     let shims = folders(&config.run_dir)?;
@@ -60,13 +60,13 @@ fn kill_remains(config: &AgentConfig, uid: &str) {
         tracing::warn!(
             pod = uid,
             error = describe(&error),
-            "what a dead shim left cannot be killed"
+            "cannot kill the processes left by a dead shim"
         );
     }
 }
 
-/// What a found pod goes on with: what carries out its commands, what its node has to know of it, and what its shim says
-/// from now on. `pod` is its object, if the API has one.
+/// Adopts a recovered pod. Returns its command executor, its recovered state and the subscription to its shim. `pod` is the Pod object, if
+/// it still exists in the API.
 pub(crate) fn take_over(
     host: &Arc<Host>,
     uid: &str,
@@ -85,14 +85,14 @@ pub(crate) fn take_over(
     (runtime, (record, sandbox), found.shim.map(|(_, subscription)| subscription))
 }
 
-/// The record of a pod whose own was damaged: nothing is known, so its sandbox is made anew.
+/// An empty replacement for a corrupt pod record. It causes the sandbox to be recreated.
 fn blank_record(uid: &str, pod: Option<&Pod>) -> PodRecord {
     let PodRef { namespace, name, .. } = pod.map(PodRef::of).unwrap_or_default();
     let uid = uid.to_owned();
     PodRecord::V1(PodRecordV1 { uid, namespace, name, ..PodRecordV1::default() })
 }
 
-/// The sandbox in the words of the pod's lifecycle; `None` means that its boot is over.
+/// Converts the recovered sandbox for the pod state machine. `None` if the sandbox belongs to an earlier boot.
 fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     if let Some((status, _)) = &found.shim {
         let instances = status.containers.iter().map(|container| {

@@ -1,4 +1,5 @@
-//! The agent as the rest of the node has it: changes in, facts about the node and streams of its pods out.
+//! Public interface of the node agent (the counterpart of the kubelet). Consumes object changes, and serves node status, logs, exec, attach
+//! and port forwarding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,22 +38,19 @@ use crate::streams::{self, ExecOptions, ExecSession, StreamError};
 use crate::tokens;
 use crate::volume_manager::driver::DriverError;
 
-/// Why the agent cannot work on this node.
+/// An error that prevents the agent from starting.
 #[derive(Debug, Error)]
 pub enum AgentError {
-    /// A folder cannot be used.
+    /// A directory operation failed.
     #[error("cannot {action} {}", path.display())]
     Folder {
-        /// What was being done.
         action: &'static str,
-        /// To which folder.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The control groups cannot be used.
-    #[error("cannot prepare the control groups of pods: {0}")]
+    /// cgroup setup failed.
+    #[error("cannot set up the pod cgroups: {0}")]
     ControlGroups(String),
 }
 
@@ -62,15 +60,15 @@ pub struct Agent {
     host: Arc<Host>,
     pods: Arc<Pods>,
     gauge: Arc<StatsCollector>,
-    /// What was found at the start, until the first list of pods takes it.
+    /// Result of the startup scan. Consumed by the first pod list.
     found: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
 }
 
 impl Agent {
-    /// Prepares the node and finds what earlier runs left. Pods that run go on running; nothing is started yet.
+    /// Prepares the node and scans for pods from earlier runs. Running pods keep running; nothing is started yet.
     ///
     /// # Errors
-    /// When the node cannot run pods at all.
+    /// Fails if the node cannot run any pods.
     pub async fn start(config: AgentConfig, env: AgentEnv) -> Result<Self, AgentError> {
         for path in [&config.run_dir, &config.state_dir, &config.log_dir] {
             std::fs::create_dir_all(path).map_err(|source| AgentError::Folder {
@@ -84,14 +82,14 @@ impl Agent {
             .limit_pods(&config)
             .map_err(|error| AgentError::ControlGroups(describe(&error)))?;
         let found = adopt::scan(&config).await.map_err(|source| AgentError::Folder {
-            action: "look through",
+            action: "scan",
             path: config.state_dir.clone(),
             source,
         })?;
         let (tell, news) = mpsc::unbounded_channel();
         let host = Arc::new(Host::new(config, env, capacity, tell));
         host.claims.open().map_err(|source| AgentError::Folder {
-            action: "wait for drivers in",
+            action: "watch for CSI drivers in",
             path: host.config.kubelet_dir.clone(),
             source,
         })?;
@@ -103,14 +101,14 @@ impl Agent {
         Ok(Self { host, pods, gauge, found: Arc::new(Mutex::new(Some(found))) })
     }
 
-    /// Takes changes until there are no more. The first one has to be [`Change::AllPods`].
+    /// Handles changes until the channel closes. The first change must be [`Change::AllPods`].
     pub async fn run(&self, mut changes: mpsc::Receiver<Change>) {
         while let Some(change) = changes.recv().await {
             self.take(change).await;
         }
     }
 
-    /// Takes one change.
+    /// Handles one change.
     pub async fn take(&self, change: Change) {
         match change {
             Change::AllPods(pods) => self.take_all(pods).await,
@@ -133,11 +131,11 @@ impl Agent {
     }
 
     async fn take_all(&self, pods: Vec<Arc<Pod>>) {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(found) = &found {
             self.reconcile_network(&pods, found).await;
-            // A pod has its folder before it asks for a volume, and until it has given all back.
+            // A pod's directory exists from before it requests a volume until it has released all of them.
             self.host.claims.take_over(|uid| found.contains_key(uid));
         }
         self.pods.list(pods, found.unwrap_or_default());
@@ -148,12 +146,12 @@ impl Agent {
             |name: &PodRef| found.get(&name.uid).is_some_and(|found| found.record.is_some());
         let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(known).collect();
         if let Err(error) = self.host.env.network.reconcile(&keep).await {
-            tracing::error!(%error, "the pod network is not reconciled");
+            tracing::error!(%error, "cannot reconcile the pod network");
         }
     }
 
-    /// Stops all pods in order, each with its grace but none longer than the limit, and returns how many are still not
-    /// at rest a little after it. Pods keep their objects and run again when the node does.
+    /// Stops all pods in order, with grace periods capped at `limit`. Returns the number of pods that have still not stopped shortly after
+    /// the limit. The Pod objects remain, and the pods restart with the node.
     pub async fn shutdown(&self, limit: Duration) -> usize {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
@@ -165,12 +163,12 @@ impl Agent {
         restless.len()
     }
 
-    /// Ends all pods that have a volume, for good, and takes it from them. When this succeeds, each of their processes has been sent
-    /// SIGKILL, and none is started on the volume as it is open now. Blocks, but neither for the API nor for the volume; the
-    /// caller is in the runtime's context.
+    /// Fences a volume: permanently terminates all pods that use it and releases it from them. On success, all their processes have been
+    /// sent SIGKILL, and no new process starts on the volume as it is currently opened. Blocks, but never on the API or on the volume. Must
+    /// be called in the async runtime's context.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the kernel returns an error.
     pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
         self.host.claims.fence((driver, handle), |uid| {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");
@@ -180,54 +178,53 @@ impl Agent {
         })
     }
 
-    /// What the node's status says of the machine.
+    /// Machine information for the Node status.
     pub async fn node_facts(&self) -> NodeFacts {
         let host = &self.host;
         let images = host.env.images.list().await;
         node::facts(&host.capacity, &host.config, images, host.disk_is_short())
     }
 
-    /// Whether pods should stay away from the node's disk: that part of [`Agent::node_facts`], for a single system call.
+    /// Whether the node has disk pressure. Costs one system call, unlike the full [`Agent::node_facts`].
     #[must_use]
     pub fn disk_is_short(&self) -> bool {
         self.host.disk_is_short()
     }
 
-    /// Says which addresses the node has now: at most one of each family, the primary first.
+    /// Updates the node's addresses: at most one per IP family, the primary first.
     pub fn move_to(&self, addresses: Vec<std::net::IpAddr>) {
         if self.host.addresses.send_replace(addresses.clone()) != addresses {
             self.pods.decide(|node, now, out| node.move_to(now, addresses, out));
         }
     }
 
-    /// What the node and its pods use.
+    /// Resource usage of the node and its pods.
     ///
     /// # Errors
-    /// When the program is ending.
+    /// Fails if the process is shutting down.
     pub async fn usage(&self, depth: StatsDetail) -> io::Result<Summary> {
         Ok(Arc::clone(&self.gauge).summary(depth).await?)
     }
 
-    /// The pods that hold something of the node.
+    /// The pods that hold node resources.
     #[must_use]
     pub fn residents(&self) -> Vec<crate::PodRef> {
         self.pods.residents().into_iter().map(|(name, _)| name).collect()
     }
 
-    /// What it was started with.
     #[must_use]
     pub fn config(&self) -> &AgentConfig {
         &self.host.config
     }
 
-    /// What runs here, for metrics. Blocks for microseconds for each pod, and for a second at most for drivers of volumes.
+    /// Pod inventory for metrics. Blocks for microseconds per pod, and for at most one second on volume drivers.
     #[must_use]
     pub fn census(&self) -> PodInventory {
         self.gauge.census()
     }
 
-    /// References of the images that pods of this node use or are about to. `None` until all pods are known: nothing can be
-    /// taken for unused before.
+    /// References of the images that this node's pods use or are about to use. `None` until all pods are known, because no image can be
+    /// considered unused before then.
     #[must_use]
     pub fn images_in_use(&self) -> Option<BTreeSet<String>> {
         self.pods.images_in_use()
@@ -236,7 +233,7 @@ impl Agent {
     /// Opens a container's log.
     ///
     /// # Errors
-    /// When there is no such log, in the words of the API.
+    /// Fails with the Kubernetes API's message if the log does not exist.
     pub async fn logs(
         &self,
         namespace: &str,
@@ -263,10 +260,10 @@ impl Agent {
         Ok(logs::open(log, options, self.watch_end(&runtime.name, instance)))
     }
 
-    /// Opens a log of the last pod of this name that was deleted; it is empty if this node keeps none.
+    /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained one.
     ///
     /// # Errors
-    /// When it is not clear which container is meant.
+    /// Fails if the container is ambiguous.
     pub async fn deleted_logs(
         &self,
         namespace: &str,
@@ -301,10 +298,10 @@ impl Agent {
         streams::exec(&runtime.shim(), &instance.id(), command, options).await
     }
 
-    /// Joins the standard streams of a container.
+    /// Attaches to the standard streams of a container.
     ///
     /// # Errors
-    /// When the container does not run.
+    /// Fails if the container is not running.
     pub async fn attach(
         &self,
         namespace: &str,
@@ -319,7 +316,7 @@ impl Agent {
     /// Connects to a port of a pod.
     ///
     /// # Errors
-    /// When the pod does not run, or nobody answers at the port.
+    /// Fails if the pod is not running or nothing listens on the port.
     pub async fn connect(
         &self,
         namespace: &str,
@@ -333,10 +330,10 @@ impl Agent {
             .map_err(|source| StreamError::Port { port, source })
     }
 
-    /// Connects to a port at the pod's own address. Of a pod in the node's network that is the node's.
+    /// Connects to a port on the pod IP, which is the node IP for a `hostNetwork` pod.
     ///
     /// # Errors
-    /// When the pod does not run, or nobody answers there.
+    /// Fails if the pod is not running or nothing listens on the port.
     pub async fn reach(
         &self,
         namespace: &str,
@@ -367,7 +364,7 @@ impl Agent {
         Ok((runtime, instance))
     }
 
-    /// Says whether an instance has ended.
+    /// Returns a closure that checks whether the container instance has exited.
     fn watch_end(&self, pod: &PodRef, instance: Instance) -> Arc<dyn Fn() -> bool + Send + Sync> {
         let (pods, pod) = (Arc::clone(&self.pods), pod.clone());
         Arc::new(move || {

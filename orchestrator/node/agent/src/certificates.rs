@@ -1,14 +1,15 @@
-//! Certificates of pods: asked for when a volume first wants one, kept in memory, and replaced when their signer says.
+//! Pod certificate manager (PodCertificateRequest client). Requests a certificate when a projected volume first needs it, caches it in
+//! memory, and renews it at the time that the signer specifies.
 //!
 //! ```text
-//!   volumes::projected ── get ──► Certificates ── one task for each source ──► CertificateSource, the API
-//!           ▲                          │             request, wait for the answer, wait until the next is due
-//!           └──── refresh ◄── watch ───┘ there is a new one, or a reason why not
+//!   volumes::projected ── get ──► Certificates ── one task per source ──► CertificateSource (API)
+//!           ▲                          │             request, await the response, sleep until renewal
+//!           └──── refresh ◄── watch ───┘ new certificate or error
 //! ```
 //!
-//! A signer takes as long as it likes, so no volume waits for one: it gets what there is, and is told when that changes. Each certificate
-//! has a key of its own, which leaves this program only into the pod's volume. Times count from the request ([`Deadline`]). A pod keeps
-//! what it has until there is another, also what an earlier run of this program has got; a new run asks anew.
+//! A signer can take arbitrarily long, so volumes never wait: they get the current state and are notified of changes. Each certificate has
+//! its own private key, which is only ever written to the pod's volume. Renewal times count from the request ([`Deadline`]). A pod keeps
+//! its certificate until a replacement arrives, even across a restart of this process, which submits a new request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -25,36 +26,35 @@ use crate::interface::{
 };
 use crate::pods::Pods;
 
-/// Between two looks at a request, at first and in the end. Most signers answer at once, and a pod waits for that.
+/// Initial and maximum polling interval for a request. Starts short because most signers respond immediately and a pod is waiting.
 const LOOKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
-/// The same between requests that did not reach a signer.
+/// Initial and maximum backoff for requests that did not reach a signer.
 const TRIES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Until a signer that has refused is asked again. The next is due ten minutes before a certificate ends, at the latest.
+/// Retry delay after a signer rejects a request. Renewal starts at least ten minutes before the certificate expires.
 const AFTER_REFUSAL: Duration = Duration::from_secs(300);
 
-/// A key and its certificate, with those of the issuers: PEM.
+/// A private key and its certificate chain, in PEM.
 #[derive(Clone)]
 pub(crate) struct Credential {
     pub(crate) key: String,
     pub(crate) chain: String,
 }
 
-/// The newest credential of a source; while there has been none, why not.
+/// The latest credential of a source, or the reason why none has been issued yet.
 type LatestCredential = Result<Credential, String>;
 
-/// Which source of a pod: the volume's name, and the place among its sources.
+/// Identifies a projected source within a pod: volume name and source index.
 type SourceKey = (String, usize);
 
-/// The sources of a pod. The task of each ends with its receiver.
+/// The certificate sources of a pod. Dropping a receiver stops its renewal task.
 type Sources = BTreeMap<SourceKey, watch::Receiver<LatestCredential>>;
 
-/// See the module.
 pub(crate) struct Certificates {
     source: Arc<dyn CertificateSource>,
     events: Arc<dyn EventSink>,
-    /// Takes the uids of pods whose volumes are to look again.
+    /// Channel for the UIDs of pods whose volumes need a refresh.
     news: mpsc::UnboundedSender<String>,
-    /// By the pod's uid.
+    /// Keyed by pod UID.
     held: Mutex<BTreeMap<String, Sources>>,
 }
 
@@ -67,7 +67,7 @@ impl Certificates {
         Self { source, events, news, held: Mutex::default() }
     }
 
-    /// What there is for a source of a pod. From the first call on, that is seen to.
+    /// Returns the latest credential for a pod's source. The first call starts the renewal task.
     pub(crate) fn get(
         &self,
         pod: &PodRef,
@@ -75,7 +75,7 @@ impl Certificates {
         wish: PodCertificateParams,
     ) -> LatestCredential {
         let begin = || {
-            let (latest, receiver) = watch::channel(Err("it has not answered yet".to_owned()));
+            let (latest, receiver) = watch::channel(Err("the signer has not responded yet".to_owned()));
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
             let (pod, news) = (pod.clone(), self.news.clone());
             let renewal = Renewal { pod, wish, source, events, news, latest };
@@ -92,18 +92,18 @@ impl Certificates {
         sources.entry(place).or_insert_with(begin).borrow().clone()
     }
 
-    /// Forgets the keys of a pod that is gone, and asks for no more.
+    /// Drops the keys of a removed pod and stops their renewal.
     pub(crate) fn forget(&self, uid: &str) {
         self.held().remove(uid);
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, Sources>> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Has the volumes of pods brought up to date that have `news`, as long as there are `pods`.
+/// Refreshes the volumes of pods whose certificates changed, until `pods` is dropped.
 pub(crate) async fn watch(mut news: mpsc::UnboundedReceiver<String>, pods: Weak<Pods>) {
     while let Some(uid) = news.recv().await {
         let Some(pods) = pods.upgrade() else { return };
@@ -112,7 +112,7 @@ pub(crate) async fn watch(mut news: mpsc::UnboundedReceiver<String>, pods: Weak<
     }
 }
 
-/// What keeps one source supplied.
+/// The renewal task of one certificate source.
 struct Renewal {
     pod: PodRef,
     wish: PodCertificateParams,
@@ -122,7 +122,7 @@ struct Renewal {
     latest: watch::Sender<LatestCredential>,
 }
 
-/// Why a request has brought nothing.
+/// The reason why a request produced no certificate.
 enum RequestFailure {
     Refused { verdict: String, message: String },
     Unanswered(String),
@@ -151,11 +151,11 @@ impl Renewal {
         }
     }
 
-    /// A new credential, and when the next is due.
+    /// Obtains a new credential and its renewal deadline.
     async fn obtain(&self) -> Result<(Credential, Deadline), RequestFailure> {
         let filed = self.source.request(&self.pod, &self.wish).await;
         let SubmittedRequest { name, key } = filed
-            .map_err(|error| RequestFailure::Unanswered(format!("no request is made: {error}")))?;
+            .map_err(|error| RequestFailure::Unanswered(format!("cannot submit the request: {error}")))?;
         let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
         loop {
             sleep(pause).await;
@@ -170,17 +170,17 @@ impl Renewal {
                 }
                 Ok(SignerResponse::Gone) => {
                     return Err(RequestFailure::Unanswered(
-                        "the request went unanswered".to_owned(),
+                        "the request was deleted before the signer responded".to_owned(),
                     ));
                 }
-                Err(error) => tracing::debug!(pod = %self.pod, %error, "no answer can be read"),
+                Err(error) => tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status"),
             }
         }
     }
 
     fn publish(&self, latest: LatestCredential) {
         drop(self.latest.send_replace(latest));
-        // Nobody listens only when the agent ends.
+        // The receiver is only dropped when the agent shuts down.
         let _ = self.news.send(self.pod.uid.clone());
     }
 

@@ -1,8 +1,7 @@
-//! The control groups of pods: delegation of controllers, and killing what a dead shim left.
+//! Pod cgroup management: controller delegation, and killing the processes of a dead shim.
 //!
-//! The tree is `<cgroup2>/podium/pods/<uid>/…`. The kernel lets a child use a controller only if every group above it
-//! passes it on, and a group that passes controllers on must not hold processes itself; so the agent writes
-//! `cgroup.subtree_control` from the root down before the first shim starts.
+//! The hierarchy is `<cgroup2>/podium/pods/<uid>/…`. A cgroup can use a controller only if every ancestor delegates it, and a delegating
+//! cgroup must not contain processes. The agent therefore writes `cgroup.subtree_control` from the root down before the first shim starts.
 
 use std::fs;
 use std::io;
@@ -10,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// What pods' groups use. A kernel without one of them gives no limits of that kind, which is said once.
+/// Controllers used by pod cgroups. If the kernel lacks one, its limits are not enforced, which is logged once.
 const CONTROLLERS: [&str; 4] = ["cpu", "memory", "pids", "io"];
 
-/// Why a control group could not be used.
+/// A failed cgroup operation.
 #[derive(Debug, Error)]
 #[error("cannot {action} {}", path.display())]
 pub(crate) struct CgroupError {
@@ -23,7 +22,7 @@ pub(crate) struct CgroupError {
     source: io::Error,
 }
 
-/// Makes the parent of all pods' groups and passes the controllers down to it; returns those the kernel does not have.
+/// Creates the parent cgroup of all pods and delegates the controllers to it. Returns the controllers that the kernel lacks.
 pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, CgroupError> {
     let parent = Path::new(parent);
     let mut group = root.to_owned();
@@ -42,15 +41,15 @@ pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, C
     Ok(lacks)
 }
 
-/// What all pods together may take of the node, whatever each of them may. Zero is not known, and limits nothing.
+/// Limits on all pods combined, independent of per-pod limits. Zero means unknown and sets no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PodCgroupLimits {
     pub(crate) memory_bytes: u64,
     pub(crate) pids: u64,
 }
 
-/// Sets the ceiling over all pods, on the group that [`delegate`] made and that holds no process itself; `lacks` are the
-/// controllers that it named.
+/// Applies the limits to the parent cgroup created by [`delegate`], which contains no processes itself. Skips the controllers reported as
+/// missing.
 pub(crate) fn limit(
     root: &Path,
     parent: &str,
@@ -68,7 +67,7 @@ pub(crate) fn limit(
     Ok(())
 }
 
-/// Kills every process in a group and those below it. A group that is not there is empty.
+/// Kills every process in a cgroup and its descendants. A missing cgroup counts as empty.
 pub(crate) fn kill(group: &Path) -> Result<(), CgroupError> {
     match fs::write(group.join("cgroup.kill"), "1") {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -76,13 +75,13 @@ pub(crate) fn kill(group: &Path) -> Result<(), CgroupError> {
     }
 }
 
-/// Whether any process is left in a group or below it.
+/// Whether a cgroup or its descendants contain a process.
 pub(crate) fn is_populated(group: &Path) -> bool {
     fs::read_to_string(group.join("cgroup.events"))
         .is_ok_and(|events| events.lines().any(|line| line == "populated 1"))
 }
 
-/// Removes an empty group and those below it.
+/// Removes an empty cgroup and its descendants.
 pub(crate) fn remove(group: &Path) -> Result<(), CgroupError> {
     let children = match fs::read_dir(group) {
         Ok(children) => children,
@@ -120,7 +119,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn controllers_are_passed_down_to_the_pods_parent() {
+    fn controllers_are_delegated_to_the_parent_cgroup() {
         let root = tempfile::tempdir().expect("a folder");
         fs::write(root.path().join("cgroup.controllers"), "cpuset cpu io memory\n")
             .expect("a file");
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn ceiling_stands_on_the_pods_parent_for_what_the_kernel_counts() {
+    fn parent_cgroup_is_limited_for_available_controllers() {
         let root = tempfile::tempdir().expect("a folder");
         let group = root.path().join("podium/pods");
         fs::create_dir_all(&group).expect("a group");
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_takes_the_groups_below_too_and_tolerates_absence() {
+    fn cgroup_removal_is_recursive_and_idempotent() {
         let root = tempfile::tempdir().expect("a folder");
         let pod = root.path().join("uid");
         fs::create_dir_all(pod.join("redis.0")).expect("folders");

@@ -1,4 +1,4 @@
-//! Where things are on the node, and how much the agent may do at once.
+//! Node agent configuration (compare `KubeletConfiguration`): paths, reserved resources and concurrency limits.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use podium_pod_lifecycle::WITHDRAW_LIMIT;
 
-/// What of the node is not for pods.
+/// Node resources reserved for the system (the kubelet's `systemReserved`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reserved {
-    /// Processor time, in thousandths of a core.
+    /// CPU in millicores.
     pub cpu_milli: u64,
     /// Memory, in bytes.
     pub memory_bytes: u64,
 }
 
 impl Default for Reserved {
-    /// What the system itself takes when idle, with room for page tables and bursts: figures of `docs/benchmarks.md`.
+    /// The system's idle usage from `docs/benchmarks.md`, plus headroom for page tables and bursts.
     fn default() -> Self {
         Self { cpu_milli: 100, memory_bytes: 96 << 20 }
     }
@@ -25,45 +25,44 @@ impl Default for Reserved {
 /// The agent's settings.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
-    /// The name of this node's object.
+    /// The name of the Node object.
     pub node_name: String,
     /// The node's addresses, the primary first.
     pub host_addresses: Vec<IpAddr>,
     /// The shim's executable.
     pub shim: PathBuf,
-    /// Pods' folders that end with the boot: sockets, exit records, tmpfs volumes.
+    /// Parent of the pod directories that are lost on reboot: sockets, exit records, tmpfs volumes.
     pub run_dir: PathBuf,
-    /// Pods' folders that stay: records, volumes, what containers write.
+    /// Parent of the persistent pod directories: records, volumes, writable container layers.
     pub state_dir: PathBuf,
-    /// Where CSI drivers register, and where the volumes of claims are mounted. Their manifests know it by kubelet's name.
+    /// Directory for CSI driver registration and PVC mounts. Driver manifests expect the kubelet's path.
     pub kubelet_dir: PathBuf,
     /// Pods' logs.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
     pub cgroup_root: PathBuf,
-    /// The control group of all pods below that, absolute.
+    /// The parent cgroup of all pods, as an absolute path within the cgroup2 mount.
     pub cgroup_parent: String,
     /// The addresses of the cluster's DNS.
     pub cluster_dns: Vec<IpAddr>,
-    /// The domain of the cluster's names.
+    /// The cluster's DNS domain.
     pub cluster_domain: String,
     /// The node's own resolver configuration.
     pub resolv_conf: PathBuf,
-    /// What is not for pods.
+    /// Resources reserved for the system.
     pub reserved: Reserved,
-    /// The most pods that this node takes.
+    /// Maximum number of pods on this node.
     pub pods_max: u32,
-    /// How many containers and sandboxes are started side by side: starting is bound by processors and disk, and more
-    /// at once only makes each slower.
+    /// Maximum concurrent container and sandbox starts. Starts are CPU- and disk-bound, so more concurrency only slows each one.
     pub starts_at_once: usize,
-    /// How many images are pulled side by side.
+    /// Maximum concurrent image pulls.
     pub pulls_at_once: usize,
-    /// How long a pod that ends waits at most until no node sends it new connections.
+    /// Maximum time that a terminating pod waits for all nodes to stop sending it new connections.
     pub withdraw_limit: Duration,
 }
 
 impl AgentConfig {
-    /// The settings of a node that runs the shipped image.
+    /// The configuration used in the production image.
     #[must_use]
     pub fn shipped(
         node_name: String,
@@ -91,37 +90,37 @@ impl AgentConfig {
         }
     }
 
-    /// The folder of a pod's shim.
+    /// The runtime directory of a pod's shim.
     #[must_use]
     pub fn shim_dir(&self, uid: &str) -> PathBuf {
         self.run_dir.join(uid)
     }
 
-    /// The folder of a pod that outlives the boot.
+    /// The pod's directory that persists across reboots.
     #[must_use]
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.state_dir.join(uid)
     }
 
-    /// The folder of a pod's logs.
+    /// The pod's log directory.
     #[must_use]
     pub fn pod_log_dir(&self, namespace: &str, name: &str, uid: &str) -> PathBuf {
         self.log_dir.join(format!("{namespace}_{name}_{uid}"))
     }
 
-    /// Where these folders go when their pods are deleted: beside the others, on the same disk.
+    /// The directory that retains the logs of deleted pods. It is next to the log directory, on the same disk.
     #[must_use]
     pub fn kept_log_dir(&self) -> PathBuf {
         self.log_dir.with_extension("deleted")
     }
 
-    /// A pod's control group as the shim wants it: below the cgroup2 mount, absolute.
+    /// A pod's cgroup in the shim's format: an absolute path within the cgroup2 mount.
     #[must_use]
     pub fn pod_cgroup(&self, uid: &str) -> String {
         format!("{}/{uid}", self.cgroup_parent)
     }
 
-    /// The same as a path of the file system.
+    /// The file system path of a pod's cgroup.
     #[must_use]
     pub fn pod_cgroup_path(&self, uid: &str) -> PathBuf {
         self.cgroup_root

@@ -1,4 +1,5 @@
-//! What the shim is told of a pod and of its containers: spec, image and node defaults merged.
+//! Sandbox and container configuration for the shim (compare the kubelet's CRI configs). Merges the pod spec, the image config and node
+//! defaults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use crate::interface::{PodRef, PulledImage};
 use crate::pod::spec;
 use crate::{dns, env, volumes};
 
-/// Everything that a container's configuration is made from.
+/// Inputs for building a container's configuration.
 pub(crate) struct ContainerInputs<'a> {
     pub(crate) config: &'a AgentConfig,
     pub(crate) pod: &'a Pod,
@@ -35,7 +36,7 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) memory_bytes: u64,
 }
 
-/// The folders and files of one instance that outlive its shim.
+/// Paths of a container instance that outlive its shim.
 pub(crate) struct InstancePaths {
     /// `<state>/<uid>/containers/<id>`.
     pub(crate) root: PathBuf,
@@ -54,24 +55,24 @@ impl InstancePaths {
         self.root.join("work")
     }
 
-    /// What is mounted at the container's `terminationMessagePath`.
+    /// The file mounted at the container's `terminationMessagePath`.
     pub(crate) fn termination_message(&self) -> PathBuf {
         self.root.join("termination-message")
     }
 }
 
-/// The files of a pod that are mounted into all of its containers: `<state>/<uid>/etc`. Containers may write to them, so they
-/// lie on disk, where they count as the pod's storage; in memory they would fill the node's.
+/// Directory of the files mounted into all of a pod's containers: `<state>/<uid>/etc`. Containers may write to them, so they are on disk
+/// and count as the pod's ephemeral storage. On tmpfs they could exhaust node memory.
 pub(crate) fn etc_dir(config: &AgentConfig, uid: &str) -> PathBuf {
     config.pod_dir(uid).join("etc")
 }
 
-/// The log of an instance, relative to the pod's log folder.
+/// The log path of a container instance, relative to the pod's log directory.
 pub(crate) fn log_path(instance: &Instance) -> String {
     format!("{}/{}.log", instance.container, instance.attempt)
 }
 
-/// What the shim is told of the pod, which may have so many processes and threads.
+/// Builds the shim's pod configuration. `pids_max` limits processes and threads.
 pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>) -> PodConfig {
     let name = PodRef::of(pod);
     let spec = pod.spec.as_ref();
@@ -98,7 +99,7 @@ pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>)
             .into_owned(),
         log_limits: LogLimits::default(),
         shared_pid: flag(spec.and_then(|spec| spec.share_process_namespace)),
-        // Given when the sandbox is made.
+        // Assigned when the sandbox is created.
         first_host_id: None,
         filter_dir: config.run_dir.with_file_name("filters").to_string_lossy().into_owned(),
         uid: name.uid,
@@ -107,10 +108,10 @@ pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>)
     }
 }
 
-/// What the shim is told of a container.
+/// Builds the shim's container configuration.
 ///
 /// # Errors
-/// The text for the status when the spec and the image together cannot make a container.
+/// Returns the status message if the spec and image do not yield a valid container.
 pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerConfig, String> {
     let ContainerInputs {
         config,
@@ -223,7 +224,7 @@ fn volume_mount(
     Ok(Mount {
         source: volume.path.to_string_lossy().into_owned(),
         layers: volume.layers.clone(),
-        // Looked up by the shim as it mounts it: containers may change their volumes at any moment.
+        // The shim resolves the path at mount time, because containers can modify their volumes at any moment.
         sub_path: sub_path.unwrap_or_default(),
         destination: absolute(&mount.mount_path),
         read_only: mount.read_only == Some(true) || volume.read_only,
@@ -246,7 +247,7 @@ fn devices(
 ) -> Result<Vec<Device>, String> {
     let device = |VolumeDevice { name, device_path }: &VolumeDevice| {
         let volume = volumes.get(name).filter(|volume| volume.block).ok_or_else(|| {
-            format!("volume {name} has not volumeMode Block, but is specified in volumeDevices")
+            format!("volume {name} does not have volumeMode Block, but is specified in volumeDevices")
         })?;
         let source = volume.path.to_string_lossy().into_owned();
         Ok(Device { source, destination: absolute(device_path), read_only: volume.read_only })
@@ -254,7 +255,7 @@ fn devices(
     container.volume_devices.iter().flatten().map(device).collect()
 }
 
-/// What brings a device to a place where the shim makes none.
+/// The bind mount for a device outside `/dev`, where the shim creates no device nodes.
 fn device_mount(device: &Device) -> Option<Mount> {
     let is_made = Path::new(&device.destination).starts_with("/dev");
     (!is_made).then(|| file_mount(Path::new(&device.source), device.destination.clone()))
@@ -279,13 +280,13 @@ fn run_as(
 ) -> Result<RunAs, String> {
     let id = |what: &str, own: Option<i64>, pods: Option<i64>| match own.or(pods) {
         None => Ok(None),
-        Some(id) => u32::try_from(id).map(Some).map_err(|_| format!("{what} {id} is not an id")),
+        Some(id) => u32::try_from(id).map(Some).map_err(|_| format!("{what} {id} is not a valid ID")),
     };
     let mut supplemental_groups = Vec::new();
     let groups = pod.and_then(|pod| pod.supplemental_groups.as_deref()).unwrap_or_default();
     for group in groups.iter().copied().chain(pod.and_then(|pod| pod.fs_group)) {
         supplemental_groups
-            .push(u32::try_from(group).map_err(|_| format!("group {group} is not an id"))?);
+            .push(u32::try_from(group).map_err(|_| format!("group {group} is not a valid group ID"))?);
     }
     let own = |field: fn(&SecurityContext) -> Option<i64>| context.and_then(field);
     let pods = |field: fn(&PodSecurityContext) -> Option<i64>| pod.and_then(field);
@@ -329,7 +330,7 @@ fn security(
     })
 }
 
-/// Without a word from the spec the runtime's filter applies: a node without a shell has nothing to gain from less.
+/// Resolves the seccomp profile. The default is `RuntimeDefault`: a node without a shell gains nothing from a weaker one.
 fn seccomp(profile: Option<&SeccompProfile>) -> Result<Seccomp, String> {
     match profile.map(|profile| profile.type_.as_str()) {
         None | Some("RuntimeDefault") => Ok(Seccomp::RuntimeDefault),
@@ -346,7 +347,7 @@ fn unsigned(value: i64) -> u64 {
     u64::try_from(value).unwrap_or(0)
 }
 
-/// Requests and limits of one container as the numbers of its control group.
+/// Converts a container's requests and limits to cgroup values.
 pub(crate) fn container_resources(
     pod: &Pod,
     container: &Container,
@@ -376,13 +377,13 @@ pub(crate) fn container_resources(
     }
 }
 
-/// The most memory that a pod may have as a whole, if that is limited.
+/// The pod-level memory limit, if any.
 pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
     pod_resources(pod).memory_max_bytes
 }
 
-/// The pod's own group: its share of the processor is its containers' together; limits hold for the whole where every
-/// container has one. Ephemeral containers have no others.
+/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if every container has one. These
+/// are the only limits on ephemeral containers.
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
     let limits = RequirementKind::Limits.of_pod(&spec);
@@ -400,13 +401,12 @@ pub(crate) fn pod_resources(pod: &Pod) -> Resources {
         cpu_quota: whole("cpu", Quantity::milli_value).map(cpu_quota),
         memory_max_bytes: whole("memory", Quantity::value),
         pids_max: None,
-        // A shim is worth its pod, and takes little: it dies after everything of the pod.
+        // The shim is small and the pod depends on it, so it is OOM-killed after all of the pod's processes.
         oom_score_adj: Some(-998),
     }
 }
 
-/// How readily the kernel kills a process of this class: a burstable container the less, the more of the node's memory
-/// it reserved.
+/// The OOM score adjustment for a QoS class. For Burstable, it falls as the requested fraction of node memory grows.
 fn oom_score_adj(class: QosClass, memory_request_bytes: u64, memory_bytes: u64) -> i32 {
     match class {
         QosClass::Guaranteed => -997,
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn part_of_a_volume_is_named_by_variables() {
+    fn sub_path_expr_expands_variables() {
         let mut environment = Environment::default();
         environment.set("POD_NAME", "web-0".to_owned());
         let volume =
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_become_the_numbers_of_the_control_group() {
+    fn resources_are_converted_to_cgroup_values() {
         let resources = json!({"requests": {"cpu": "100m", "memory": "100Mi"}, "limits": {"cpu": "500m", "memory": "200Mi"}});
         let config = made(json!({"containers": [{"name": "c", "resources": resources}]}))
             .expect("a configuration");
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn oom_score_follows_the_class_and_the_share_of_memory() {
+    fn oom_score_depends_on_qos_class_and_memory_request() {
         assert_eq!(oom_score_adj(QosClass::Guaranteed, 1, 100), -997);
         assert_eq!(oom_score_adj(QosClass::Burstable, 0, 100), 999);
         assert_eq!(oom_score_adj(QosClass::Burstable, 50, 100), 500);
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_own_files_are_mounted_unless_the_container_brings_them() {
+    fn etc_files_are_mounted_unless_a_volume_overrides_them() {
         let spec = json!({"containers": [{"name": "c", "volumeMounts": [
             {"name": "v", "mountPath": "/etc/hosts"}, {"name": "v", "mountPath": "data", "readOnly": true}]}],
             "volumes": [{"name": "v", "emptyDir": {}}]});
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_from_objects_are_read_only_and_unknown_ones_are_named() {
+    fn secret_volume_is_read_only_and_unknown_volume_fails() {
         let mounts = json!([{"name": "v", "mountPath": "/v"}]);
         let spec = json!({"containers": [{"name": "c", "volumeMounts": mounts}],
             "volumes": [{"name": "v", "secret": {"secretName": "s"}}]});
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_security_wins_over_the_pods() {
+    fn container_security_context_overrides_pod_context() {
         let spec = json!({
             "securityContext": {"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4], "runAsNonRoot": true},
             "containers": [{"name": "c", "securityContext": {"runAsUser": 9, "allowPrivilegeEscalation": false,
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_group_is_limited_only_if_every_container_is() {
+    fn pod_cgroup_is_limited_only_if_every_container_is() {
         let limited = json!({"name": "a", "resources": {"limits": {"memory": "64Mi", "cpu": "1"}}});
         let both = pod_config(
             &config(),
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_do_not_free_a_pod_of_its_limit() {
+    fn pod_limit_still_applies_with_init_containers() {
         let limited =
             |bytes: &str| json!({"name": "c", "resources": {"limits": {"memory": bytes}}});
         let mut sidecar = limited("1");

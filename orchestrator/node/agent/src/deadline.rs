@@ -1,16 +1,16 @@
-//! When something that has a date is to be replaced: after so much time, by whichever of the two clocks says so first.
+//! Renewal deadline for expiring credentials. It passes as soon as either the monotonic clock or the wall clock reaches it.
 //!
-//! The monotonic clock cannot be set back, and the other one is what dates are checked by: it jumps ahead when a machine has stood still.
+//! The monotonic clock cannot be set back. Expiry is checked against the wall clock, which jumps forward after a machine was suspended.
 
 use std::time::{Duration, SystemTime};
 
 use podium_types::time::{FAR_FUTURE, InstantExt as _};
 use tokio::time::{Instant, sleep_until};
 
-/// So soon a jump of the clock is noticed.
+/// Maximum delay before a wall-clock jump is detected.
 pub(crate) const LOOK: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// A point in time on both the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     at: Instant,
@@ -18,28 +18,27 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// Now.
     pub(crate) fn now() -> Self {
         Self { at: Instant::now(), wall: SystemTime::now() }
     }
 
-    /// So much later.
+    /// Returns this deadline plus `span`.
     pub(crate) fn after(self, span: Duration) -> Self {
         let wall = self.wall.checked_add(span.min(FAR_FUTURE)).unwrap_or(self.wall);
         Self { at: self.at.saturating_add(span), wall }
     }
 
-    /// When it has come at the latest.
+    /// The monotonic time by which the deadline passes at the latest.
     pub(crate) fn instant(self) -> Instant {
         self.at
     }
 
-    /// Whether it has come by then.
+    /// Whether the deadline has passed at `now`.
     pub(crate) fn has_come(self, now: Self) -> bool {
         self.at <= now.at || self.wall <= now.wall
     }
 
-    /// Done when it has.
+    /// Waits until the deadline has passed.
     pub(crate) async fn wait(self) {
         while !self.has_come(Self::now()) {
             sleep_until(self.at.min(Instant::now().saturating_add(LOOK))).await;
@@ -52,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_jumps_ahead_brings_it_nearer_and_one_that_jumps_back_no_further() {
+    fn deadline_follows_forward_clock_jumps_but_not_backward_ones() {
         let (now, hour) = (Deadline::now(), Duration::from_secs(3600));
         let end = now.after(hour);
         assert!(!end.has_come(now.after(hour / 2)));

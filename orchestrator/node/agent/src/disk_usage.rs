@@ -1,9 +1,9 @@
-//! How full the node's disk is, and what of it each pod has written.
+//! Ephemeral storage accounting: disk usage of the node and of each pod.
 //!
-//! There is no quota to ask: the file system of machines has no project ids. So folders are walked, which costs a look at every
-//! file. What containers have made is hostile, and changes meanwhile. The walk follows no link, enters no mount, and is bounded in
-//! descriptors, files and memory; whoever has more than that is told apart ([`DiskUsage::uncounted`]). A file that was deleted and is
-//! still open has no name, and is not found: it counts on the disk, not on its pod.
+//! The node's file system has no project quotas, so directories are walked, at the cost of one stat per file. Container-written content is
+//! untrusted and changes concurrently. The walk follows no symlinks, crosses no mounts, and is bounded in descriptors, files and memory. A
+//! pod that exceeds the bounds is flagged ([`DiskUsage::uncounted`]). Deleted files that are still open count towards the disk but not
+//! towards their pod.
 
 use std::collections::HashSet;
 use std::fs;
@@ -19,13 +19,13 @@ use rustix::io::Errno;
 use crate::config::AgentConfig;
 use crate::interface::PodRef;
 
-/// How deep a walk goes. Each level holds a descriptor, so that nobody can mislead it by moving folders.
+/// Maximum walk depth. Each level holds a descriptor, so moving directories cannot redirect the walk.
 const DEPTH_MAX: usize = 64;
 
-/// How many files of one pod are looked at: some seconds of work.
+/// Maximum files scanned per pod, which takes a few seconds.
 const FILES_MAX: u64 = 1 << 20;
 
-/// The file system below a folder.
+/// Returns the usage of the file system that contains a directory.
 pub(crate) fn observe(folder: &Path) -> io::Result<Disk> {
     let stat = statvfs(folder)?;
     Ok(Disk {
@@ -36,13 +36,13 @@ pub(crate) fn observe(folder: &Path) -> io::Result<Disk> {
     })
 }
 
-/// What a pod has on disk. What cannot be read counts as nothing: mostly it has just been removed.
+/// Measures a pod's disk usage. Unreadable entries count as zero, since they have usually just been removed.
 pub(crate) fn usage_of(config: &AgentConfig, pod: &PodRef) -> DiskUsage {
     let mut usage = DiskUsage::default();
     let mut walk = UsageScan::default();
     let folder = config.pod_dir(&pod.uid);
     for (name, path) in entries(&folder.join("containers")) {
-        // The folder of an instance: `<container>.<attempt>`, and names of containers have no dots.
+        // Instance directories are named `<container>.<attempt>`, and container names have no dots.
         let container = name.split('.').next().unwrap_or_default().to_owned();
         let total = usage.containers.entry(container).or_default();
         *total = total.saturating_add(walk.bytes_of(&path));
@@ -60,28 +60,28 @@ pub(crate) fn usage_of(config: &AgentConfig, pod: &PodRef) -> DiskUsage {
     usage
 }
 
-/// What a folder takes with all that is in it.
+/// The recursive disk usage of a directory, in bytes.
 pub(crate) fn bytes_of(folder: &Path) -> u64 {
     UsageScan::default().bytes_of(folder)
 }
 
-/// What is in a folder that only this program changes.
+/// Lists a trusted directory that only this process modifies.
 pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
 }
 
-/// What was found of one pod so far.
+/// State of the disk usage scan of one pod.
 #[derive(Default)]
 struct UsageScan {
     files: u64,
     gave_up: bool,
-    /// Files with several names, which count once.
+    /// Hard-linked files, which are counted once.
     linked: HashSet<(u64, u64)>,
 }
 
 impl UsageScan {
-    /// The bytes that a folder takes with all that is in it.
+    /// The recursive disk usage of a directory, in bytes.
     fn bytes_of(&mut self, folder: &Path) -> u64 {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let top = openat(CWD, folder, flags, Mode::empty()).and_then(Dir::new);
@@ -100,7 +100,7 @@ impl UsageScan {
                 self.gave_up = true;
                 break;
             }
-            // What is gone meanwhile takes no room.
+            // A concurrently deleted file uses no space.
             let Ok(stat) = here.fd().and_then(|fd| statat(fd, name, AtFlags::SYMLINK_NOFOLLOW))
             else {
                 continue;
@@ -128,7 +128,7 @@ impl UsageScan {
     }
 }
 
-/// Opens a folder, unless something is mounted on it.
+/// Opens a directory unless it is a mount point.
 fn enter(above: &Dir, name: &std::ffi::CStr) -> Result<Dir, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
@@ -148,7 +148,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn bytes_count_on_who_wrote_them_and_each_once() {
+    fn disk_usage_is_attributed_to_its_writer_once() {
         in_own_mounts(|| {
             let dir = tempfile::tempdir().expect("a folder");
             let mut config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
@@ -168,7 +168,7 @@ mod tests {
             write(&own.join("containers/side.0/upper/file"), MIB);
             write(&volume.join("file"), MIB);
             write(&own.join("etc/hosts"), MIB);
-            // What is elsewhere, or the same once more.
+            // Files outside the pod and duplicate links.
             write(&dir.path().join("other/file"), 8 * MIB);
             fs::hard_link(volume.join("file"), volume.join("again")).expect("a link");
             symlink(dir.path().join("other"), volume.join("link")).expect("a link");

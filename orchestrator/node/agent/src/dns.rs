@@ -1,4 +1,4 @@
-//! The files that a pod's resolver reads, as texts: `resolv.conf`, `hosts`, `hostname`.
+//! Pod DNS configuration: generates `resolv.conf`, `hosts` and `hostname`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,15 +7,15 @@ use podium_types::k8s::api::core::v1::{Pod, PodSpec};
 
 /// The kernel's limit of a host name, less the terminating zero.
 const HOSTNAME_BYTES_MAX: usize = 63;
-/// What sethostname(2) takes: a name with its domain is refused beyond it, for cut it would be another.
+/// The limit of sethostname(2). A longer FQDN is rejected, because truncation would yield a different name.
 const FULL_NAME_BYTES_MAX: usize = 64;
-/// No resolver reads more (resolv.conf(5)).
+/// Resolvers ignore additional nameservers (resolv.conf(5)).
 const NAMESERVERS_MAX: usize = 3;
-/// A pod may have so many search paths with those of cluster and node, and so long a line of them.
+/// Limits on the number and total length of a pod's search domains, including those of the cluster and node.
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_BYTES_MAX: usize = 2048;
 
-/// What a resolver is told.
+/// The contents of a `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Resolver {
     nameservers: Vec<String>,
@@ -45,7 +45,7 @@ impl Resolver {
         };
     }
 
-    /// Leaves each server and path once, and the first ones of too many.
+    /// Deduplicates nameservers and search domains, and truncates them to the limits.
     fn trim(&mut self) {
         for (list, most) in
             [(&mut self.nameservers, NAMESERVERS_MAX), (&mut self.searches, SEARCHES_MAX)]
@@ -115,14 +115,14 @@ pub(crate) fn resolv_conf(
     resolver.print()
 }
 
-/// The name that a pod has for itself, and the domain if it is part of a headless Service's names.
+/// The pod's hostname, and its domain if it has a subdomain (headless Service).
 pub(crate) fn names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
     let spec = pod.spec.as_ref();
     let given = |value: Option<&String>| value.filter(|value| !value.is_empty()).cloned();
     if let Some(name) = given(spec.and_then(|spec| spec.hostname_override.as_ref())) {
         return (name, None);
     }
-    // On the node's network it has the node's name, as the kernel tells it.
+    // A `hostNetwork` pod gets the node's hostname from the kernel.
     let on_host = spec.filter(|spec| spec.host_network == Some(true));
     if let Some(node) = given(on_host.and_then(|spec| spec.node_name.as_ref())) {
         return (node, None);
@@ -135,7 +135,7 @@ pub(crate) fn names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>)
     (name, domain)
 }
 
-/// The host name as the kernel is told.
+/// The hostname to set in the kernel.
 pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> String {
     let (name, domain) = names(pod, cluster_domain);
     let full = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn) == Some(true);
@@ -145,19 +145,19 @@ pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> String {
     }
 }
 
-/// Whether the kernel takes the pod's host name; if not, why, for its owner.
+/// Checks that the kernel accepts the pod's hostname. The error is a user-facing message.
 pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), String> {
     let name = hostname(pod, cluster_domain);
     if name.len() <= FULL_NAME_BYTES_MAX {
         return Ok(());
     }
     Err(format!(
-        "spec.setHostnameAsFQDN: {name} has {} characters, and a host name at most {FULL_NAME_BYTES_MAX}",
+        "spec.setHostnameAsFQDN: {name} has {} characters, but a hostname may have at most {FULL_NAME_BYTES_MAX}",
         name.len()
     ))
 }
 
-/// A pod's `/etc/hosts`. Programs and tests know by kubelet's first line whose the file is.
+/// Generates a pod's `/etc/hosts`. The first line matches the kubelet's, because applications and tests recognize the file by it.
 pub(crate) fn hosts(pod: &Pod, addresses: &[IpAddr], cluster_domain: &str) -> String {
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let mut text = String::from(if on_host {
@@ -193,7 +193,7 @@ fn aliases(spec: Option<&PodSpec>) -> String {
     text
 }
 
-/// A pod's name cut to what a host name may be.
+/// Truncates a pod name to a valid hostname.
 fn shortened(name: &str) -> String {
     let head: String = name.chars().take(HOSTNAME_BYTES_MAX).collect();
     head.trim_end_matches(['-', '.']).to_owned()
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_first_asks_the_cluster_and_searches_the_namespace() {
+    fn cluster_first_uses_cluster_dns_and_searches_the_namespace() {
         assert_eq!(
             resolver(&json!({})),
             "search shop.svc.cluster.local svc.cluster.local cluster.local lan.example\nnameserver 10.96.0.10\n\
@@ -243,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn policy_none_has_only_what_the_pod_gives() {
+    fn dns_policy_none_uses_only_dns_config() {
         let spec = json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["1.1.1.1"], "searches": ["a.b"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "rotate"}]}});
         assert_eq!(resolver(&spec), "search a.b\nnameserver 1.1.1.1\noptions ndots:2 rotate\n");
     }
 
     #[test]
-    fn what_the_pod_adds_comes_once_and_as_far_as_a_resolver_reads() {
+    fn dns_config_is_deduplicated_and_truncated() {
         let searches: Vec<String> = (0..32).map(|number| format!("d{number}")).collect();
         let servers = ["10.96.0.10", "192.0.2.1", "192.0.2.2", "192.0.2.3"];
         let text = resolver(&json!({"dnsConfig": {"nameservers": servers, "searches": searches}}));
@@ -260,13 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_the_nodes_network_has_the_nodes_name() {
+    fn host_network_pod_uses_the_node_hostname() {
         let pod = pod(&json!({"hostNetwork": true, "nodeName": "n1", "hostname": "web"}));
         assert_eq!(hostname(&pod, "cluster.local"), "n1");
     }
 
     #[test]
-    fn a_full_name_that_the_kernel_would_refuse_is_named() {
+    fn overlong_fqdn_hostname_is_rejected() {
         let check = |letters: usize| {
             let spec = json!({"subdomain": "a".repeat(letters), "setHostnameAsFQDN": true});
             check_hostname(&pod(&spec), "cluster.local")
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_name_the_pod_with_its_subdomain_and_the_aliases() {
+    fn hosts_file_includes_subdomain_and_aliases() {
         let spec = json!({"hostname": "web", "subdomain": "front",
             "hostAliases": [{"ip": "10.1.2.3", "hostnames": ["db", "db.lan"]}]});
         let addresses: Vec<IpAddr> = vec!["10.244.0.9".parse().expect("an address")];
@@ -293,13 +293,13 @@ mod tests {
     }
 
     #[test]
-    fn hosts_file_says_that_the_pod_is_on_the_nodes_network() {
+    fn hosts_file_header_marks_host_network() {
         let text = hosts(&pod(&json!({"hostNetwork": true})), &[], "cluster.local");
         assert!(text.starts_with("# Kubernetes-managed hosts file (host network).\n"), "{text}");
     }
 
     #[test]
-    fn hostname_is_the_pods_name_cut_to_what_the_kernel_takes() {
+    fn hostname_is_pod_name_truncated_to_kernel_limit() {
         let mut long = pod(&json!({}));
         long.metadata.name = Some(format!("{}-{}", "a".repeat(62), "b".repeat(20)));
         assert_eq!(hostname(&long, "cluster.local"), "a".repeat(62));

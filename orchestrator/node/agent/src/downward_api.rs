@@ -8,20 +8,17 @@ use podium_types::k8s::api::core::v1::{
 };
 use podium_types::quantity::Quantity;
 
-/// What fields may need beyond the pod's object.
+/// Downward API inputs that are not in the Pod object.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FieldInputs {
-    /// The node's name.
     pub(crate) node_name: String,
-    /// The node's addresses.
     pub(crate) host_addresses: Vec<IpAddr>,
-    /// The pod's addresses.
     pub(crate) pod_addresses: Vec<IpAddr>,
-    /// What stands for a limit that is not set: the node's allocatable CPU in thousandths and memory in bytes.
+    /// Defaults for unset limits: the node's allocatable CPU in millicores and memory in bytes.
     pub(crate) allocatable: (i64, i64),
 }
 
-/// The value of a field.
+/// Resolves a `fieldRef`.
 pub(crate) fn field(
     pod: &Pod,
     selector: &ObjectFieldSelector,
@@ -164,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_are_divided_and_rounded_up_and_fall_back_to_the_node() {
+    fn resource_field_ref_rounds_up_and_defaults_to_allocatable() {
         let container: Container = serde_json::from_value(json!({
             "name": "c", "resources": {"limits": {"cpu": "1500m", "memory": "64Mi"}, "requests": {"cpu": "250m"}}
         }))

@@ -1,8 +1,7 @@
-//! The environment and the command line of a container.
+//! Container environment variables and command line.
 //!
-//! Later entries win: the image's, then the Services' of the namespace, then `envFrom`, then `env`. `$(NAME)` in values
-//! of `env`, in the command and in the arguments is replaced by what is known at that point; an unknown name stays as
-//! it is, and `$$` is a plain dollar sign.
+//! Later sources override earlier ones: the image, the namespace's Services, `envFrom`, then `env`. `$(NAME)` in `env` values, the command
+//! and the arguments expands to the variables defined so far. An unknown name is left unchanged, and `$$` is a literal dollar sign.
 
 use podium_types::k8s::api::core::v1::{Container, EnvFromSource, EnvVar, EnvVarSource, Pod};
 
@@ -10,12 +9,12 @@ use crate::downward_api::{self, FieldInputs};
 use crate::interface::{ObjectReader, ServiceAddress};
 use crate::pod::spec;
 
-/// Environment in order, each name once.
+/// Ordered environment variables with unique names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Environment(Vec<(String, String)>);
 
 impl Environment {
-    /// Sets a variable; the first place of a name is kept.
+    /// Sets a variable. An existing variable keeps its position.
     pub(crate) fn set(&mut self, name: &str, value: String) {
         match self.0.iter_mut().find(|(known, _)| known == name) {
             Some((_, known)) => *known = value,
@@ -38,7 +37,7 @@ impl Environment {
         self.expand_and_tell(text, |_| {})
     }
 
-    /// The same where each variable must have a value: a part of a volume with an empty name would be all of it.
+    /// Expands `$(NAME)` and fails on unset or empty variables, because an empty subPath would expose the entire volume.
     pub(crate) fn expand_all(&self, text: &str) -> Result<String, String> {
         let mut missing = Vec::new();
         let expanded = self.expand_and_tell(text, |name| {
@@ -82,10 +81,10 @@ impl Environment {
     }
 }
 
-/// Makes a container's environment.
+/// Builds a container's environment.
 ///
 /// # Errors
-/// The text for the status when something that is not optional is missing.
+/// Returns the status message if a non-optional reference is missing.
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
@@ -177,7 +176,7 @@ fn set_from(
     Ok(())
 }
 
-/// The value of a variable that stands elsewhere; `None` if it is optional and not there.
+/// Resolves `valueFrom`. Returns `None` if the source is optional and missing.
 fn value_from(
     pod: &Pod,
     container: &Container,
@@ -230,10 +229,10 @@ fn value_from(
             },
         };
     }
-    Err(format!("env {}: this source of a value is not supported", variable.name))
+    Err(format!("env {}: this valueFrom source is not supported", variable.name))
 }
 
-/// The variables by which containers found Services before there was DNS.
+/// Sets the legacy service link variables, which predate cluster DNS.
 fn set_service(environment: &mut Environment, service: &ServiceAddress) {
     let upper = |name: &str| name.to_uppercase().replace('-', "_");
     let (name, host) = (upper(&service.name), &service.cluster_ip);
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_references_are_named_unless_optional() {
+    fn missing_env_references_fail_unless_optional() {
         let with = |env: Value| resolve(json!({"name": "c", "env": [env]}), &[]);
         let from = |source: Value| with(json!({"name": "X", "valueFrom": source}));
         assert_eq!(
@@ -354,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn command_replaces_the_entrypoint_and_arguments_replace_the_default_command() {
+    fn command_overrides_entrypoint_and_args_override_cmd() {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let line = |container: Value| {
             let container = serde_json::from_value(container).expect("a container");

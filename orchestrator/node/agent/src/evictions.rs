@@ -1,4 +1,5 @@
-//! Looks after the node's disk: measures, lets `podium_pod_lifecycle::eviction` decide who has to leave, and tells these pods.
+//! Disk-pressure eviction loop (the kubelet's eviction manager). Measures disk usage, lets `podium_pod_lifecycle::eviction` select the
+//! victims, and evicts them.
 
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
@@ -13,14 +14,14 @@ use crate::logs::deleted_pods::{self, Inventory};
 use crate::logs::symlinks;
 use crate::pods::Pods;
 
-/// How often the disk is looked at, as kubelet does.
+/// Interval between disk checks, as in the kubelet.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// Between two looks passes this many times what a look takes, so that measuring takes a small part of a processor and of the disk,
-/// however many files there are.
+/// The pause between checks is at least this multiple of a check's duration. This bounds the CPU and disk load regardless of the number of
+/// files.
 const REST: u32 = 10;
 
-/// Goes on as long as there are `pods`.
+/// Runs the eviction loop until `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     let mut wait = LOOK;
     let mut kept = Inventory::default();
@@ -36,23 +37,23 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
             kept.sweep(&looking.config.kept_log_dir(), SystemTime::now(), room_bytes);
             (kept, look(&looking, known))
         });
-        // A look that was broken off is made again.
+        // An aborted check is repeated in the next round.
         let (swept, evictions) = looked.await.unwrap_or_default();
         kept = swept;
         for Eviction { uid, verdict } in evictions {
-            tracing::warn!(pod = uid, message = verdict.message, "a pod has to leave for the disk");
+            tracing::warn!(pod = uid, message = verdict.message, "evicting pod because of disk usage");
             pods.evict(&uid, verdict);
         }
         wait = LOOK.max(began.elapsed().saturating_mul(REST));
     }
 }
 
-/// Measures, and decides. Blocks.
+/// Measures disk usage and selects the pods to evict. Blocks.
 fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
     let disk = match disk_usage::observe(&host.config.state_dir) {
         Ok(disk) => disk,
         Err(error) => {
-            tracing::warn!(%error, "the node's disk cannot be looked at");
+            tracing::warn!(%error, "cannot read the node's disk usage");
             return Vec::new();
         }
     };
@@ -74,7 +75,7 @@ fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
 }
 
 impl Host {
-    /// Whether pods should stay away from the node's disk.
+    /// Whether the node has disk pressure.
     pub(crate) fn disk_is_short(&self) -> bool {
         let now = self.now().monotonic;
         disk_usage::observe(&self.config.state_dir).is_ok_and(|disk| disk.is_short())
@@ -82,7 +83,7 @@ impl Host {
     }
 
     fn evictions<T>(&self, use_them: impl FnOnce(&mut Evictions) -> T) -> T {
-        // No holder of the lock can leave them half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         use_them(&mut self.evictions.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -1,4 +1,4 @@
-//! Running a command in a container and keeping the beginning of what it prints, for probes and hooks.
+//! Exec with captured output, for probes and lifecycle hooks (compare the CRI's `ExecSync`).
 
 use std::fs::File;
 use std::io;
@@ -10,30 +10,29 @@ use tokio::net::unix::pipe;
 
 use crate::shim::{ExecStdio, Shim, ShimError};
 
-/// What of a command's output is kept for an event, as in kubelet.
+/// Maximum command output kept for an Event, as in the kubelet.
 const OUTPUT_BYTES_MAX: usize = 10 << 10;
 
-/// A command that has ended.
+/// The result of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CapturedOutput {
-    /// Its exit code.
     pub(crate) code: i32,
-    /// The beginning of what it wrote to both streams.
+    /// The start of the combined stdout and stderr.
     pub(crate) output: String,
 }
 
-/// Why a command could not be run.
+/// A failure to run a command.
 #[derive(Debug, Error)]
 pub(crate) enum CaptureError {
-    /// The node lacks descriptors.
-    #[error("cannot make a pipe")]
+    /// The node is out of file descriptors.
+    #[error("cannot create a pipe")]
     Pipe(#[from] io::Error),
-    /// The shim did not run it.
+    /// The shim failed to run the command.
     #[error(transparent)]
     Shim(#[from] ShimError),
 }
 
-/// Runs a command to its end. Dropping the future kills it.
+/// Runs a command to completion. Dropping the future kills it.
 pub(crate) async fn capture(
     shim: &Shim,
     id: &str,
@@ -45,7 +44,7 @@ pub(crate) async fn capture(
     Ok(CapturedOutput { code: exit?.code, output: String::from_utf8_lossy(&output).into_owned() })
 }
 
-/// Standard streams of which both outputs lead into one pipe.
+/// Creates stdio with stdout and stderr connected to one pipe.
 fn output_pipe() -> io::Result<(pipe::Receiver, [OwnedFd; 3])> {
     let (reader, writer) = io::pipe()?;
     let second = writer.try_clone()?;
@@ -53,7 +52,7 @@ fn output_pipe() -> io::Result<(pipe::Receiver, [OwnedFd; 3])> {
     Ok((pipe::Receiver::from_owned_fd(reader.into())?, [null, writer.into(), second.into()]))
 }
 
-/// Reads to the end, and keeps the beginning.
+/// Reads until EOF and keeps only the start of the output.
 async fn read_start(mut output: pipe::Receiver) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut buffer = [0; 4096];

@@ -1,4 +1,4 @@
-//! One call of gRPC with one message each way, over a connection of its own (gRPC over HTTP2, the protocol's specification).
+//! Minimal gRPC client: one unary call per connection, as specified in "gRPC over HTTP2".
 
 use std::error::Error;
 
@@ -9,10 +9,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use podium_types::protobuf::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// The status of a method that the server does not have.
+/// The status code for a method that the server does not implement.
 pub(crate) const UNIMPLEMENTED: u8 = 12;
 
-/// The names of the statuses, by their numbers.
+/// gRPC status names, indexed by code.
 const STATUSES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -33,22 +33,22 @@ const STATUSES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// So much of what a server says of a failure is kept: it goes into Events and statuses.
+/// Maximum length kept of a server's error message, which is copied into Events and statuses.
 const WORDS_BYTES_MAX: usize = 700;
 
-/// Before each message: whether it is compressed, and its length.
+/// Size of the message prefix: compression flag and length.
 const HEAD_BYTES: usize = 5;
 
-/// Why a call has no answer.
+/// A failed gRPC call.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GrpcError {
-    /// The server says that it has failed.
+    /// The server returned an error status.
     #[error("rpc error: code = {} desc = {words}", STATUSES.get(usize::from(*code)).unwrap_or(&"Unknown"))]
     Status { code: u8, words: String },
-    /// It speaks something else.
-    #[error("no gRPC answer (HTTP status {0})")]
+    /// The response is not gRPC.
+    #[error("response is not gRPC (HTTP status {0})")]
     Foreign(StatusCode),
-    /// The connection broke, or the answer is too large.
+    /// The connection failed or the response is too large.
     #[error("{0}")]
     Transport(Box<dyn Error + Send + Sync>),
 }
@@ -57,7 +57,7 @@ fn transport(error: impl Into<Box<dyn Error + Send + Sync>>) -> GrpcError {
     GrpcError::Transport(error.into())
 }
 
-/// Sends a message to the method at `url`, and returns the answer's. The caller sets the limit of time.
+/// Calls the method at `url` and returns the response message. The caller enforces the timeout.
 pub(crate) async fn call(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     url: &str,
@@ -67,7 +67,7 @@ pub(crate) async fn call(
     let handshake =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(transport)?;
-    // It ends when the sender is dropped.
+    // The connection task exits when the sender is dropped.
     tokio::spawn(connection);
     let message = request.into_bytes();
     let framed = [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat();
@@ -96,7 +96,7 @@ fn status(headers: &HeaderMap) -> Option<(u8, String)> {
     Some((code, words.unwrap_or_default()))
 }
 
-/// What is not plain ASCII stands as `%` and two hexadecimal digits.
+/// Percent-decodes and truncates a `grpc-message` value.
 fn unescape(mut text: &[u8]) -> String {
     let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
     let mut plain = Vec::new();
@@ -116,7 +116,7 @@ mod tests {
     use super::{WORDS_BYTES_MAX, unescape};
 
     #[test]
-    fn words_of_a_failure_are_made_plain_and_cut() {
+    fn grpc_error_message_is_decoded_and_truncated() {
         assert_eq!(unescape(b"disk%20%C3%A4%0A100%25 %zz %"), "disk ä\n100% %zz %");
         assert_eq!(unescape(&[b'x'; 4000]).len(), WORDS_BYTES_MAX);
     }

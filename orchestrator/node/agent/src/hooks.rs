@@ -1,4 +1,4 @@
-//! Running a container's lifecycle hook.
+//! Container lifecycle hooks (`postStart` and `preStop`).
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use crate::exec;
 use crate::http;
 use crate::probes::Target;
 
-/// An HTTP hook has no time-out of its own in the API; longer than this, its answer means nothing any more.
+/// Timeout for HTTP hooks, for which the API defines none. A later response is no longer useful.
 const HTTP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs a hook to its end. How long it may take is the pod lifecycle's decision.
+/// Runs a hook to completion. The pod state machine decides how long to wait for it.
 pub(crate) async fn run(handler: &LifecycleHandler, target: &Target<'_>) -> Result<(), String> {
     if let Some(action) = &handler.exec {
         let command = action.command.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What all pods' tasks share: settings, what is around the agent, and how much may go on at once.
+//! Agent state shared by all pod tasks: configuration, dependencies and concurrency limits.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -23,35 +23,32 @@ use crate::volume_manager::driver::BuiltInDrivers;
 use crate::volume_manager::{StorageApi, VolumeManager};
 use crate::volumes::Volumes;
 
-/// Everything outside the agent that it uses.
+/// The agent's external dependencies.
 #[derive(Clone)]
 pub struct AgentEnv {
     /// ConfigMaps, Secrets, ClusterTrustBundles and Services.
     pub objects: Arc<dyn ObjectReader>,
-    /// Where statuses go.
+    /// Writer for pod statuses.
     pub statuses: Arc<dyn StatusSink>,
-    /// Where events go.
+    /// Recorder for Events.
     pub events: Arc<dyn EventSink>,
-    /// The pod network.
     pub network: Arc<dyn PodNetwork>,
-    /// Images.
     pub images: Arc<dyn ImageStore>,
     /// Tokens of the pods' ServiceAccounts.
     pub tokens: Arc<dyn TokenSource>,
-    /// Certificates of the pods' own.
+    /// Source of pod certificates.
     pub certificates: Arc<dyn CertificateSource>,
-    /// Claims, their volumes, and what the node says of them.
+    /// API access to PVCs, PVs and the node's volume status.
     pub storage: Arc<dyn StorageApi>,
-    /// The drivers of volumes that are part of the node.
     pub drivers: BuiltInDrivers,
-    /// Starts shims; [`crate::ProcessLauncher`] is the one that ships.
+    /// Starts shims. Production uses [`crate::ProcessLauncher`].
     pub launcher: Arc<dyn ShimLauncher>,
 }
 
-/// What all pods' tasks share.
+/// State shared by all pod tasks.
 pub(crate) struct Host {
     pub(crate) config: AgentConfig,
-    /// The node's addresses now; the config has those of the start.
+    /// The node's current addresses. The config holds those from startup.
     pub(crate) addresses: watch::Sender<Vec<std::net::IpAddr>>,
     pub(crate) env: AgentEnv,
     pub(crate) capacity: Capacity,
@@ -62,13 +59,13 @@ pub(crate) struct Host {
     pub(crate) starts: Semaphore,
     pub(crate) pulls: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
-    /// From learning of a pod until it runs.
+    /// Pod start latency, from first seeing a pod until it runs.
     pub(crate) pod_starts: Mutex<Histogram>,
     origin: Instant,
 }
 
 impl Host {
-    /// `news` takes the uids of pods whose certificates have changed, or whose claims have come.
+    /// The channel receives the UIDs of pods whose certificates changed or whose PVC volumes became available.
     pub(crate) fn new(
         config: AgentConfig,
         env: AgentEnv,
@@ -96,17 +93,17 @@ impl Host {
         }
     }
 
-    /// Both clocks.
+    /// The current monotonic and wall-clock time.
     pub(crate) fn now(&self) -> Now {
         Now { monotonic: self.origin.elapsed(), wall: Timestamp::now() }
     }
 
-    /// The moment at which the monotonic clock shows this.
+    /// Converts a monotonic clock reading to an `Instant`.
     pub(crate) fn instant(&self, monotonic: std::time::Duration) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.origin.saturating_add(monotonic))
     }
 
-    /// What fields of the downward API may need of the node.
+    /// The node's inputs to the downward API.
     pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldInputs {
         FieldInputs {
             node_name: self.config.node_name.clone(),

@@ -1,4 +1,4 @@
-//! HTTP GET as probes and hooks need it: one request, only the status counts.
+//! HTTP GET client for probes and lifecycle hooks. Sends one request and uses only the status code.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,16 +26,16 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// What an action of the spec asks for.
+    /// Builds the request for an `httpGet` action.
     pub(crate) fn from_action(
         action: &HTTPGetAction,
         container: &Container,
         pod_address: Option<IpAddr>,
     ) -> Result<Self, String> {
-        let port = port_number(&action.port, container).ok_or("the port is not known")?;
+        let port = port_number(&action.port, container).ok_or("cannot resolve the httpGet port")?;
         let named = action.host.as_deref().filter(|host| !host.is_empty());
         let address = match named {
-            Some(host) => host.parse().map_err(|_| format!("host {host} is not an address"))?,
+            Some(host) => host.parse().map_err(|_| format!("host {host} is not an IP address"))?,
             None => pod_address.ok_or("the pod has no address")?,
         };
         let path = action.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
@@ -61,7 +61,7 @@ impl Request {
     }
 }
 
-/// Sends the request and returns the status; an error is in the words that kubelet has for it.
+/// Sends the request and returns the status code. Errors use the kubelet's wording.
 pub(crate) async fn get(request: &Request, limit: Duration) -> Result<u16, String> {
     let answer = tokio::time::timeout(limit, send(request)).await;
     let wrap = |cause: String| format!("Get \"{}\": {cause}", request.url());
@@ -73,7 +73,7 @@ pub(crate) async fn get(request: &Request, limit: Duration) -> Result<u16, Strin
     }
 }
 
-/// The port that an action names by number or by the name of a container's port.
+/// Resolves a port given by number or by container port name.
 pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
     match port {
         IntOrString::Int(number) => u16::try_from(*number).ok(),
@@ -87,7 +87,7 @@ pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Option<u
     }
 }
 
-/// A failed connection as Go prints it.
+/// Formats a connection error as Go does.
 pub(crate) fn dial_error(address: SocketAddr, error: &std::io::Error) -> String {
     let cause = match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

@@ -1,4 +1,4 @@
-//! What the agent needs from the rest of the node: small traits that the node program implements and tests replace.
+//! Traits for the node agent's dependencies. The node binary implements them, and tests use fakes.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use thiserror::Error;
 /// A future that a trait object can return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Which pod.
+/// The identity of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PodRef {
     /// `metadata.namespace`.
@@ -30,7 +30,6 @@ pub struct PodRef {
 }
 
 impl PodRef {
-    /// The reference to a pod.
     #[must_use]
     pub fn of(pod: &Pod) -> Self {
         let metadata = &pod.metadata;
@@ -48,127 +47,116 @@ impl fmt::Display for PodRef {
     }
 }
 
-/// News for the agent, in the order in which the API made them.
+/// An object change for the agent, delivered in API order.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// All pods that are bound to this node: the first change, and again whenever the watch had to be restarted. Pods
-    /// that are not in it are gone from the API.
+    /// The full list of pods bound to this node. Sent first, and again after every watch restart. Unlisted pods no longer exist in the API.
     AllPods(Vec<Arc<Pod>>),
-    /// A pod of this node is new or changed.
+    /// A pod on this node was created or updated.
     Pod(Arc<Pod>),
-    /// The API has no pod of this name that is bound to this node. There need not have been one.
+    /// No pod with this name is bound to this node. It may never have existed.
     PodRemoved {
-        /// Its namespace.
         namespace: String,
-        /// Its name.
         name: String,
     },
-    /// A ConfigMap is new, changed or gone.
+    /// A ConfigMap was created, updated or deleted.
     ConfigMap {
-        /// Its namespace.
         namespace: String,
-        /// Its name.
         name: String,
     },
-    /// A Secret is new, changed or gone.
+    /// A Secret was created, updated or deleted.
     Secret {
-        /// Its namespace.
         namespace: String,
-        /// Its name.
         name: String,
     },
-    /// Some ClusterTrustBundles are new, changed or gone.
+    /// ClusterTrustBundles were created, updated or deleted.
     TrustBundles,
-    /// A claim, a volume, a VolumeAttachment, a CSIDriver or this node's Node is new, changed or gone.
+    /// A PVC, PV, VolumeAttachment, CSIDriver or this node's Node was created, updated or deleted.
     Storage(ObjectKey),
 }
 
-/// A Service as containers learn of it by environment variables.
+/// The Service data exposed in container environment variables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceAddress {
-    /// The Service's name.
     pub name: String,
-    /// Its cluster IP; Services without one are left out.
+    /// The cluster IP. Services without one are omitted.
     pub cluster_ip: String,
-    /// Its ports: name (may be empty), protocol (`TCP`), number.
+    /// The ports as name (may be empty), protocol (such as `TCP`) and number.
     pub ports: Vec<(String, String, u16)>,
 }
 
-/// What pods refer to, as this node's view of the API has it now. Reads must not block for long.
+/// Reads the objects that pods reference from the node's cache. Reads must not block for long.
 pub trait ObjectReader: Send + Sync + 'static {
-    /// A ConfigMap, if there is one.
     fn config_map(&self, namespace: &str, name: &str) -> Option<Arc<ConfigMap>>;
-    /// A Secret, if there is one.
     fn secret(&self, namespace: &str, name: &str) -> Option<Arc<Secret>>;
-    /// The ClusterTrustBundles whose names begin so.
+    /// The ClusterTrustBundles whose names start with `prefix`.
     fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle>;
     /// The Services of a namespace that have a cluster IP, and `default/kubernetes` with them.
     fn services(&self, namespace: &str) -> Vec<ServiceAddress>;
 }
 
-/// Why the API did not take a report.
+/// A failed pod status write.
 #[derive(Debug, Error)]
 pub enum SinkError {
-    /// The API has this pod no more; the report is void.
-    #[error("the pod is gone")]
+    /// The pod no longer exists, so the status is obsolete.
+    #[error("the pod no longer exists")]
     Gone,
-    /// To be tried again later.
-    #[error("the API cannot be reached: {0}")]
+    /// A transient failure that should be retried.
+    #[error("the API server is unreachable: {0}")]
     Unavailable(String),
-    /// The API refuses the report; trying again will not help.
-    #[error("the API refuses the report: {0}")]
+    /// The API server rejected the write. Retrying will not help.
+    #[error("the API server rejected the status update: {0}")]
     Refused(String),
 }
 
-/// Where the agent reports the status of pods.
+/// Writer for pod statuses.
 pub trait StatusSink: Send + Sync + 'static {
-    /// Writes the node's part of a pod's status: the implementation joins it to the present one by
-    /// [`podium_pod_lifecycle::merge_status`] and writes `/status`, if anything changed.
+    /// Writes the node-owned part of a pod's status. The implementation merges it into the current status with
+    /// [`podium_pod_lifecycle::merge_status`] and writes `/status` if anything changed.
     fn write<'a>(
         &'a self,
         pod: &'a PodRef,
         status: &'a PodStatus,
     ) -> BoxFuture<'a, Result<(), SinkError>>;
 
-    /// Deletes the pod's object for good: grace 0, only if the uid is still the same.
+    /// Deletes the Pod with a grace period of 0 and a UID precondition.
     fn delete<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, Result<(), SinkError>>;
 }
 
-/// Where the agent records Events. Must not block; may drop when it is flooded.
+/// Event recorder. Must not block, and may drop Events under overload.
 pub trait EventSink: Send + Sync + 'static {
-    /// Records that something happened to a pod.
+    /// Records an Event for a pod.
     fn record(&self, pod: &PodRef, occurrence: &LifecycleEvent);
 }
 
-/// Why a pod could not join or leave the network.
+/// A failure to attach a pod to the network or to detach it.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct NetworkError(
-    /// For people.
     pub String,
 );
 
-/// The pod network, as the agent uses it. All of it is safe to repeat.
+/// The agent's interface to the pod network (the counterpart of CNI). All methods are idempotent.
 pub trait PodNetwork: Send + Sync + 'static {
-    /// Joins a network namespace (`/proc/<pid>/ns/net`) to the pod network and returns the pod's addresses, the same as
-    /// before if the pod had some. Repeated with the same namespace it only answers.
+    /// Attaches a network namespace (`/proc/<pid>/ns/net`) to the pod network and returns the pod IPs, reusing any that the pod had. A
+    /// repeated call for the same namespace only returns them.
     fn attach<'a>(
         &'a self,
         pod: &'a PodRef,
         namespace: &'a Path,
     ) -> BoxFuture<'a, Result<Vec<IpAddr>, NetworkError>>;
 
-    /// Takes the pod out of the network and frees its addresses; without effect for one that is not in it.
+    /// Detaches the pod and releases its IPs. Does nothing if the pod is not attached.
     fn detach<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, Result<(), NetworkError>>;
 
-    /// Takes every pod out of the network that is not one of these; called once, when the agent starts.
+    /// Detaches every pod that is not in `pods`. Called once, when the agent starts.
     fn reconcile<'a>(&'a self, pods: &'a [PodRef]) -> BoxFuture<'a, Result<(), NetworkError>>;
 
-    /// Resolves when no node sends new connections of a Service to the pod any more, as its object is terminating.
+    /// Resolves once no node sends new Service connections to the terminating pod.
     fn withdrawn<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, ()>;
 }
 
-/// What the agent needs to know of an image on the node.
+/// Metadata of an image that is present on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PulledImage {
     /// The full reference: `docker.io/library/busybox:latest`.
@@ -191,24 +179,24 @@ pub struct PulledImage {
     pub volumes: Vec<String>,
     /// The unpacked layers, top first.
     pub layers: Vec<PathBuf>,
-    /// Bytes of the image as the registry holds it.
+    /// The image's size in the registry.
     pub size_bytes: u64,
 }
 
-/// Why there is no image.
+/// A failed image lookup or pull.
 #[derive(Debug, Error)]
 pub enum ImageError {
-    /// The reference cannot be read.
+    /// The reference cannot be parsed.
     #[error("{0}")]
     InvalidReference(String),
-    /// The registry, the content or the disk refused.
+    /// A registry, content or disk error.
     #[error("{0}")]
     Failed(String),
 }
 
 /// Container images of this node.
 pub trait ImageStore: Send + Sync + 'static {
-    /// The image, if it is here whole, and a pod with these `credentials` (as for [`ImageStore::pull`]) may use it.
+    /// Returns the image if it is completely present and a pod with these `credentials` (see [`ImageStore::pull`]) may use it.
     fn get<'a>(
         &'a self,
         reference: &'a str,
@@ -222,115 +210,112 @@ pub trait ImageStore: Send + Sync + 'static {
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>>;
 
-    /// The signal that an image which is here names for stopping. For a container that runs already: nothing is checked, and no layer read.
+    /// The stop signal of a local image. Intended for running containers, so it performs no checks and reads no layers.
     fn stop_signal(&self, reference: &str) -> Option<String>;
 
-    /// All images: references and digests as a node's status names them, and bytes.
+    /// Lists all images for the Node status: references and digests, and size in bytes.
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>>;
 }
 
-/// What a pod wants a token for.
+/// Parameters of a ServiceAccount token request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodTokenRequest {
     /// The pod's ServiceAccount.
     pub account: String,
-    /// Who is to take it; empty for the API.
+    /// The token's audience. Empty means the API server.
     pub audience: String,
-    /// How long it is to count.
+    /// The requested lifetime.
     pub seconds: i64,
 }
 
-/// A token.
+/// A ServiceAccount token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodToken {
-    /// As it is shown.
+    /// The encoded bearer token.
     pub text: String,
-    /// How long it counts from now on, or is to be used.
+    /// The time from now for which the token is valid or should be used.
     pub life: Duration,
 }
 
-/// Why there is no token.
+/// A failed token request.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct TokenError(
-    /// For people.
     pub String,
 );
 
-/// Where pods' tokens come from.
+/// Source of ServiceAccount tokens for pods.
 pub trait TokenSource: Send + Sync + 'static {
-    /// A new token for a pod of this node. It ends with the pod.
+    /// Requests a token that is bound to a pod on this node.
     fn fetch<'a>(
         &'a self,
         pod: &'a PodRef,
         wish: &'a PodTokenRequest,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
 
-    /// Whether a token has ended before its time, with the key that has signed it. Does not wait.
+    /// Whether a token was invalidated early because its signing key was retired. Does not block.
     fn is_void(&self, _token: &str) -> bool {
         false
     }
 }
 
-/// What a pod wants a certificate for.
+/// Parameters of a PodCertificateRequest.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PodCertificateParams {
     /// The pod's ServiceAccount.
     pub account: String,
-    /// The signer, the type of the key, and the rest that its volume says.
+    /// The signer, key type and other settings from the projected volume.
     pub source: PodCertificateProjection,
 }
 
-/// A request that the API has taken.
+/// A PodCertificateRequest that was created in the API.
 #[derive(Clone)]
 pub struct SubmittedRequest {
-    /// Its name, in the pod's namespace.
+    /// The request's name in the pod's namespace.
     pub name: String,
-    /// The private key that was made for it: PKCS#8 in PEM.
+    /// The private key generated for the request, as PKCS#8 PEM.
     pub key: String,
 }
 
-/// What a signer says to a request.
+/// The state of a PodCertificateRequest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignerResponse {
-    /// Nothing yet.
+    /// The signer has not responded yet.
     Pending,
-    /// There is a certificate.
+    /// The signer issued a certificate.
     Issued {
-        /// It and those of its issuers, in PEM.
+        /// The certificate chain in PEM.
         chain: String,
-        /// How long after the request was made the next is due.
+        /// The time from the request's creation until renewal is due.
         refresh_after: Duration,
     },
-    /// There will be none.
+    /// The request was denied or failed.
     Refused {
         /// `Denied` or `Failed`.
         verdict: String,
-        /// For people.
         message: String,
     },
     /// The request has been removed.
     Gone,
 }
 
-/// Why a request could not be made, or looked at.
+/// A failure to create or read a PodCertificateRequest.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct CertificateError(
-    /// For people.
     pub String,
 );
 
-/// Where pods' certificates come from.
+/// Source of pod certificates.
 pub trait CertificateSource: Send + Sync + 'static {
-    /// Makes a new key, and a PodCertificateRequest for it.
+    /// Generates a key and creates a PodCertificateRequest for it.
     fn request<'a>(
         &'a self,
         pod: &'a PodRef,
         wish: &'a PodCertificateParams,
     ) -> BoxFuture<'a, Result<SubmittedRequest, CertificateError>>;
 
-    /// What has become of the request of this name so far.
+    /// Reads the current state of the named request.
     fn answer<'a>(
         &'a self,
         pod: &'a PodRef,
@@ -338,16 +323,15 @@ pub trait CertificateSource: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<SignerResponse, CertificateError>>;
 }
 
-/// Why a shim could not be started.
+/// A failure to start a shim.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct LaunchError(
-    /// For people.
     pub String,
 );
 
 /// Starts shims.
 pub trait ShimLauncher: Send + Sync + 'static {
-    /// Starts the shim of the pod whose folder this is, and returns when its socket accepts connections.
+    /// Starts the shim for the pod directory `dir`, and returns when its socket accepts connections.
     fn launch<'a>(&'a self, dir: &'a Path) -> BoxFuture<'a, Result<(), LaunchError>>;
 }

@@ -1,20 +1,19 @@
-//! The effects on a node: what the pure lifecycle of a pod ([`podium_pod_lifecycle`]) decides is done here.
+//! Node agent (the counterpart of the kubelet). Executes the commands of the pure pod state machine ([`podium_pod_lifecycle`]).
 //!
-//! The agent takes the pods that are bound to this node as [`Change`]s, tells [`podium_pod_lifecycle::NodePods`] of them, carries out
-//! what that commands, and reports through the sinks it was given. It starts a shim per pod and speaks the shim's protocol,
-//! fetches images, makes volumes, files and environments, runs probes and hooks, reads logs and joins exec streams.
+//! The agent receives the pods bound to this node as [`Change`]s, passes them to [`podium_pod_lifecycle::NodePods`], executes the resulting
+//! commands, and reports through its sinks. It starts and controls one shim per pod, pulls images, prepares volumes, files and
+//! environments, runs probes and hooks, and serves logs and exec streams.
 //!
-//! Deliberately elsewhere: every decision (control), namespaces and processes (the shim), packets (the data path, by
-//! way of [`PodNetwork`]), the API (the node adapts [`StatusSink`], [`EventSink`] and [`ObjectReader`] to it).
+//! Out of scope: decisions (the state machine), namespaces and processes (the shim), packets (the data path, through [`PodNetwork`]), and
+//! API access (the node implements [`StatusSink`], [`EventSink`] and [`ObjectReader`]).
 //!
 //! # Invariants
 //!
-//! - The agent may be killed at any instruction: what it needs again is in the pods' records, in the shims, or in the
-//!   API, and [`Agent::start`] finds it all before it takes the first change.
-//! - Effects that build or take down one pod run one after the other; effects of different pods run side by side,
-//!   within the bounds of [`AgentConfig`].
-//! - A pod whose shim died is killed whole before anything of it is started again.
-//! - Nothing is removed across a mount (`removal`), and nothing is mounted that is not on record (`volumes`, `claims`).
+//! - The agent may be killed at any point. Its state is in the pod records, the shims or the API, and [`Agent::start`] recovers it before
+//!   handling the first change.
+//! - Setup and teardown commands of one pod run sequentially. Different pods run concurrently, within the limits of [`AgentConfig`].
+//! - If a shim dies, all processes of its pod are killed before any container restarts.
+//! - Removal never crosses a mount point (`remove_dir`), and every mount is recorded first (`volumes`, `volume_manager`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,8 +1,7 @@
-//! Reading containers' logs: the files that shims write, for `kubectl logs`.
+//! Container log reader for `kubectl logs`.
 //!
-//! A log is `<pod's log folder>/<container>/<attempt>.log` in the CRI's format, with older parts as `.1`, `.2` and so on.
-//! Writing and rotating is the shim's work. A follower holds its file open, so a rotation under it loses nothing: when
-//! the file is at its end and another one has its name, it goes on with the parts that came after.
+//! A log is `<pod log directory>/<container>/<attempt>.log` in the CRI format, with rotated files `.1`, `.2` and so on. The shim writes and
+//! rotates them. A follower keeps its file open, so rotation loses nothing: at EOF of a rotated file it continues with the newer files.
 
 pub(crate) mod attempts;
 pub(crate) mod deleted_pods;
@@ -28,30 +27,29 @@ use tokio::sync::mpsc;
 use files::LogPosition;
 use format::{Format, Progress};
 
-/// How often a follower looks for more. A tenth of a second is below what a person at a terminal notices, and one
-/// `read` that returns nothing is what it costs.
+/// Polling interval when following a log. 100 ms is imperceptible at a terminal and costs one empty `read`.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// What of a log is wanted, and in which form.
+/// Log selection and formatting options (`PodLogOptions`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Go on with what is written later, until the container has ended.
+    /// Stream new output until the container exits.
     pub follow: bool,
-    /// The log of the instance before the newest.
+    /// Read the log of the previous container instance.
     pub previous: bool,
     /// Only entries of this time and later.
     pub since: Option<Timestamp>,
-    /// Only this many entries from the end, and what follows.
+    /// Start this many entries before the end.
     pub tail_lines: Option<u64>,
     /// Stop after this many bytes.
     pub limit_bytes: Option<u64>,
-    /// Begin each line with its time.
+    /// Prefix each line with its timestamp.
     pub timestamps: bool,
-    /// Only what was written to this stream; both if not given.
+    /// Only entries from this stream. `None` selects both.
     pub stream: Option<LogOrigin>,
 }
 
-/// Where an entry was written to.
+/// The output stream of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogOrigin {
     /// Standard output, or the terminal.
@@ -60,7 +58,7 @@ pub enum LogOrigin {
     Stderr,
 }
 
-/// Why a log cannot be read.
+/// A failure to read a container log.
 #[derive(Debug, Error)]
 pub enum LogError {
     /// This node does not have the pod.
@@ -69,27 +67,25 @@ pub enum LogError {
     /// The pod has no such container.
     #[error("container {0} is not valid for pod {1}")]
     NoContainer(String, String),
-    /// A deleted pod has logs of these containers, and none of them was named.
-    #[error("name a container of the deleted pod {0}, one of: [{1}]")]
+    /// The request did not specify one of the containers for which the deleted pod has logs.
+    #[error("a container name must be specified for deleted pod {0}, choose one of: [{1}]")]
     WhichContainer(String, String),
-    /// The container has not run yet; the text is its state's.
+    /// The container has not started yet. The last field is its waiting reason.
     #[error("container \"{0}\" in pod \"{1}\" is waiting to start: {2}")]
     NotStarted(String, String, String),
-    /// There was no instance before, or its log is gone.
+    /// There is no previous instance, or its log was removed.
     #[error("previous terminated container \"{0}\" in pod \"{1}\" not found")]
     NoPrevious(String, String),
-    /// The disk refused.
+    /// Reading the file failed.
     #[error("cannot read the log {}", path.display())]
     Io {
-        /// Which file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// The bytes of a log as they become known. Dropping it ends the reading.
+/// A stream of log bytes. Dropping it stops the reader.
 #[derive(Debug)]
 pub struct LogStream(mpsc::Receiver<Result<Bytes, LogError>>);
 
@@ -107,7 +103,7 @@ impl Stream for LogStream {
     }
 }
 
-/// Opens a log; `ended` tells whether its container has ended, so that nothing more will be written.
+/// Opens a log. `ended` reports whether the container has exited, after which nothing more is written.
 pub(crate) fn open(
     log: PathBuf,
     options: LogOptions,
@@ -118,7 +114,7 @@ pub(crate) fn open(
         let mut reader =
             Reader { log, follow: options.follow, format: Format::new(&options), sender, ended };
         if let Err(error) = reader.run(options.tail_lines).await {
-            // A reader that is gone needs no reason.
+            // The send only fails if the client has disconnected.
             let _gone = reader.sender.send(Err(error)).await;
         }
     });
@@ -133,7 +129,7 @@ struct Reader {
     ended: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// Whether to go on.
+/// Whether to continue reading.
 enum Flow {
     On,
     Over,
@@ -161,7 +157,7 @@ impl Reader {
         }
     }
 
-    /// The log has no file yet: a container without output, or one that is about to write.
+    /// Waits for the first log file, which is missing if the container has not written anything yet.
     async fn wait_for_the_first(&mut self) -> Result<(), LogError> {
         while self.follow {
             if self.log.exists() {
@@ -175,7 +171,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Copies a file to its end, and for a follower beyond, until another file has its name.
+    /// Copies a file up to EOF. When following, continues until the file is rotated.
     async fn copy(
         &mut self,
         file: &mut File,
@@ -184,7 +180,7 @@ impl Reader {
         let mut buffer = vec![0; 64 << 10];
         let mut kept = Vec::new();
         loop {
-            // Asked before the read: what was written before the end is read after the answer.
+            // Check before reading, so that output written just before the exit is not lost.
             let ended = (self.ended)();
             let replaced = files::is_replaced(&self.log, identity);
             let count = file.read(&mut buffer).await.map_err(failed(&self.log))?;
@@ -206,7 +202,7 @@ impl Reader {
         }
     }
 
-    /// Sends the whole entries of what was read, and keeps the rest.
+    /// Sends the complete entries in the buffer and keeps the remainder.
     async fn pass_on(&mut self, kept: &mut Vec<u8>) -> Flow {
         let Some(end) = kept.iter().rposition(|byte| *byte == b'\n') else { return Flow::On };
         let whole: Vec<u8> = kept.drain(..=end).collect();

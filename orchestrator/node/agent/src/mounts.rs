@@ -1,9 +1,7 @@
-//! What is mounted on this node: the kernel's table, and taking away what is ours.
+//! Mount table access (proc_pid_mountinfo(5)) and unmounting of the agent's own mounts.
 //!
-//! A mount is known by its place, its kind and its source. That tells ours from one that somebody else has put in the
-//! same place, and is as true after a restart of this program as before.
-//!
-//! Format of the table: proc_pid_mountinfo(5).
+//! A mount is identified by its path, file system type and source. This distinguishes the agent's mounts from foreign mounts at the same
+//! path, even after a process restart.
 
 use std::ffi::OsString;
 use std::fs;
@@ -14,33 +12,32 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change};
 use serde::{Deserialize, Serialize};
 
-/// One mount. Part of [`crate::volumes`]' records on disk, and so frozen.
+/// A mount. Stored in the on-disk records of [`crate::volumes`], so the format must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
-    /// Where, with all links resolved.
+    /// The mount point, with symlinks resolved.
     pub(crate) path: PathBuf,
-    /// `tmpfs`, `ext4`.
+    /// The file system type, such as `tmpfs` or `ext4`.
     pub(crate) file_system: String,
-    /// A device, an export, or a name for what has neither.
+    /// A device, an export, or otherwise an arbitrary name.
     pub(crate) source: String,
 }
 
-/// A line of the table.
+/// A line of mountinfo.
 struct Entry {
     id: u64,
-    /// The mount on which this one stands.
+    /// The parent mount's ID.
     parent: u64,
-    /// Those of the mount, not of its file system: `ro,nosuid`.
+    /// Per-mount options, not superblock options: `ro,nosuid`.
     options: String,
     mount: Mount,
 }
 
-/// Whether it is mounted now.
 pub(crate) fn is_mounted(mount: &Mount) -> io::Result<bool> {
     Ok(table()?.iter().any(|entry| entry.mount == *mount))
 }
 
-/// The options of what was last mounted at a path, if anything is. That is not looked at: its server may be gone.
+/// The options of the topmost mount at a path, if any. Never accesses the mount itself, because its server may be down.
 pub(crate) fn options_at(path: &Path) -> io::Result<Option<String>> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
     let path = match folder.canonicalize() {
@@ -50,7 +47,7 @@ pub(crate) fn options_at(path: &Path) -> io::Result<Option<String>> {
     Ok(table()?.into_iter().rfind(|entry| entry.mount.path == path).map(|entry| entry.options))
 }
 
-/// Everything that is mounted on a folder or below it.
+/// Lists the mounts at or under a directory.
 pub(crate) fn below(folder: &Path) -> io::Result<Vec<Mount>> {
     let folder = match folder.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -60,13 +57,12 @@ pub(crate) fn below(folder: &Path) -> io::Result<Vec<Mount>> {
     Ok(all.filter(|mount| mount.path.starts_with(&folder)).collect())
 }
 
-/// Unmounts those of these that are mounted. One that carries a mount of somebody else stays, with what it carries.
+/// Unmounts the given mounts if present. A mount that has a foreign mount on or under it stays, as does the foreign mount.
 pub(crate) fn unmount(ours: &[Mount]) -> io::Result<()> {
     if ours.is_empty() {
         return Ok(());
     }
-    // A bind mount may still be tied to what it was made from, where everything below would be unmounted with it. So all
-    // are parted from their peers before the first goes.
+    // A bind mount may share a peer group with its source, so unmounts would propagate there. Make all mounts private first.
     let all = table()?;
     for entry in all.iter().filter(|entry| ours.contains(&entry.mount)) {
         let covers =
@@ -80,7 +76,7 @@ pub(crate) fn unmount(ours: &[Mount]) -> io::Result<()> {
         let is_bare = |entry: &&Entry| !all.iter().any(|above| above.parent == entry.id);
         let mut known = all.iter().filter(|entry| ours.contains(&entry.mount));
         let Some(entry) = known.find(is_bare) else { return Ok(()) };
-        // Detached at once, and gone with its last user: whoever only watches the node must not hold up a pod's end.
+        // Unmount lazily, so that a process that only monitors the node cannot block pod termination.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         rustix::mount::unmount(&entry.mount.path, flags)?;
     }
@@ -104,7 +100,7 @@ fn parse(line: &[u8]) -> Option<Entry> {
     Some(Entry { id, parent, options, mount: Mount { path, file_system, source } })
 }
 
-/// Blanks, line ends and backslashes stand in the table as `\` and three octal digits.
+/// Decodes mountinfo's octal escapes for whitespace and backslashes.
 fn unescape(text: &[u8]) -> Vec<u8> {
     let octal = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok();
     let mut plain = Vec::with_capacity(text.len());
@@ -126,7 +122,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
 pub(crate) mod testing {
     use rustix::mount::{MountPropagationFlags, mount_change};
 
-    /// Runs `work` on a thread with a mount namespace of its own, of which the machine sees nothing. Needs root.
+    /// Runs `work` on a thread with a private mount namespace. Requires root.
     pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
@@ -145,7 +141,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn lines_are_read_with_their_blanks_and_optional_fields() {
+    fn mountinfo_parser_handles_escapes_and_optional_fields() {
         let line =
             br"36 35 98:0 /root /mnt/a\040b\134 rw,noatime shared:1 master:2 - nfs4 host:/x rw";
         let entry = parse(line).expect("an entry");

@@ -1,4 +1,4 @@
-//! The node's own numbers: what it has, what it offers to pods, and how it is.
+//! Node capacity, allocatable resources and pressure conditions (the kubelet's node status inputs).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,25 +12,24 @@ use podium_types::quantity::Quantity;
 use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
 
-/// Below this much free, pods are told to stay away: the kernel needs room to reclaim. Kubelet's threshold, scaled down on
-/// machines for which it would be most of what there is.
+/// MemoryPressure threshold, which leaves the kernel headroom for reclaim. The kubelet's default, scaled down on small machines.
 const MEMORY_LOW_BYTES: u64 = 100 << 20;
 
-/// How many processes and threads a pod may have. Kubelet sets no limit by itself; this one is what distributions of Kubernetes
-/// choose, and above what large Java and database servers use. A pod that forks without end then stops at it.
+/// Per-pod PID limit, which stops fork bombs. The kubelet has no default. Kubernetes distributions use this value, and it exceeds the needs
+/// of large Java and database servers.
 const POD_PIDS_MAX: u64 = 4096;
 
-/// What the machine has.
+/// The machine's resource capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Capacity {
     pub(crate) cpus: u64,
     pub(crate) memory_bytes: u64,
     pub(crate) storage_bytes: u64,
-    /// Processes and threads; zero if the kernel cannot limit them by group.
+    /// Maximum processes and threads. Zero if the kernel lacks the pids controller.
     pub(crate) pids: u64,
 }
 
-/// What a node's status says of the machine, in the forms of the API.
+/// Machine information for the Node status, in API format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
     /// `status.capacity`.
@@ -41,29 +40,28 @@ pub struct NodeFacts {
     pub kernel_version: String,
     /// `status.nodeInfo.bootID`.
     pub boot_id: String,
-    /// Since the machine booted.
     pub uptime: Duration,
     /// `status.nodeInfo.architecture`, as Go names it.
     pub architecture: String,
     /// `status.images`: names and bytes.
     pub images: Vec<(Vec<String>, u64)>,
-    /// What the pressure conditions are made from.
+    /// Inputs of the pressure conditions.
     pub pressure: NodePressure,
 }
 
-/// What the node is short of.
+/// The resources that are low on the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodePressure {
-    /// Memory.
+    /// MemoryPressure.
     pub memory: bool,
-    /// Room on the file system of pods and images.
+    /// DiskPressure on the file system of pods and images.
     pub disk: bool,
-    /// Process ids.
+    /// PIDPressure.
     pub pids: bool,
 }
 
 impl Capacity {
-    /// Looks at the machine.
+    /// Detects the machine's capacity.
     pub(crate) fn observe(state_dir: &Path) -> Self {
         Self {
             cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
@@ -74,12 +72,12 @@ impl Capacity {
         }
     }
 
-    /// Prepares the control groups of pods, and sets what all of them together may take.
+    /// Sets up the parent cgroup of all pods and applies its limits.
     pub(crate) fn limit_pods(&mut self, config: &AgentConfig) -> Result<(), CgroupError> {
         let (root, parent) = (&config.cgroup_root, &config.cgroup_parent);
         let lacks = cgroup::delegate(root, parent)?;
         if !lacks.is_empty() {
-            tracing::warn!(controllers = ?lacks, "the kernel lacks controllers, so their limits do not hold");
+            tracing::warn!(controllers = ?lacks, "the kernel lacks cgroup controllers; their limits are not enforced");
         }
         if lacks.contains(&"pids") {
             self.pids = 0;
@@ -87,14 +85,13 @@ impl Capacity {
         cgroup::limit(root, parent, self.ceiling(config), &lacks)
     }
 
-    /// What all pods together may have. A tenth of the processes is left to the system.
+    /// The limits for all pods combined. 10% of the PIDs are reserved for the system.
     fn ceiling(&self, config: &AgentConfig) -> PodCgroupLimits {
         let memory_bytes = self.allocatable_memory_bytes(config);
         PodCgroupLimits { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
     }
 
-    /// How many processes and threads one pod may have: on a small machine half of what there is for all, so that no pod keeps
-    /// all others from starting.
+    /// The per-pod PID limit. On a small machine it is half of the limit for all pods, so that one pod cannot starve the others.
     pub(crate) fn pod_pids(&self) -> Option<u64> {
         let all = (self.pids / 10).saturating_mul(9);
         (all > 0).then_some(POD_PIDS_MAX.min(all / 2))
@@ -129,7 +126,7 @@ impl Capacity {
         ]
     }
 
-    /// What admission counts with.
+    /// Allocatable resources for pod admission.
     pub(crate) fn allocatable(&self, config: &AgentConfig) -> Resources {
         let [_, list] = self.lists(config);
         let list: BTreeMap<_, _> =
@@ -138,7 +135,7 @@ impl Capacity {
     }
 }
 
-/// Looks at the machine as it is now.
+/// Collects current machine information.
 pub(crate) fn facts(
     capacity: &Capacity,
     config: &AgentConfig,
@@ -175,7 +172,7 @@ fn pressure(capacity: &Capacity, disk_is_short: bool) -> NodePressure {
     }
 }
 
-/// How many processes and threads the machine can have: there are numbers for so many, and memory.
+/// The machine's task limit: the lower of `pid_max` and the memory-based `threads-max`.
 fn pids_max() -> Option<u64> {
     let number = |path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let numbers = number("/proc/sys/kernel/pid_max")?;
@@ -208,7 +205,7 @@ mod tests {
     use crate::config::AgentConfig;
 
     #[test]
-    fn allocatable_is_capacity_less_the_reserve() {
+    fn allocatable_is_capacity_minus_reserved() {
         let config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
         let capacity =
             Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids: 10_000 };
@@ -225,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn ceiling_of_all_pods_is_what_the_node_offers_and_leaves_room_for_the_system() {
+    fn pod_cgroup_limits_match_allocatable_and_reserve_pids() {
         let config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
         let machine =
             |pids| Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids };

@@ -1,6 +1,7 @@
-//! The effects of one pod: each command becomes a task, and what comes of it is told to who decides.
+//! Command executor for one pod (compare the kubelet's pod worker). Runs each command as a task and sends the result to the pod state
+//! machine.
 //!
-//! When a command may begin was decided before it came here ([`podium_pod_lifecycle::Dispatch`]).
+//! Commands are ordered before they reach this module ([`podium_pod_lifecycle::Dispatch`]).
 
 pub(crate) mod runtime;
 pub(crate) mod spec;
@@ -24,7 +25,7 @@ use runtime::PodRuntime;
 
 const COMPONENT: &str = "kubelet";
 
-/// The way from a pod's effects to who decides.
+/// Sends a pod's command results to the state machine.
 #[derive(Clone)]
 pub(crate) struct ResultSender {
     uid: String,
@@ -40,7 +41,7 @@ impl ResultSender {
     }
 
     fn send(&self, answer: CommandResult) {
-        // Who decides ends with the program.
+        // The receiver is only dropped when the process exits.
         let _ended = self.sender.send((self.uid.clone(), answer));
     }
 
@@ -49,13 +50,13 @@ impl ResultSender {
     }
 }
 
-/// What carries out the commands of one pod.
+/// Executes the commands of one pod.
 pub(crate) struct PodEffects {
     pub(crate) runtime: Arc<PodRuntime>,
     reporter: StatusReporter,
     start: PendingSince,
     answers: ResultSender,
-    /// Passes on what the pod's shim says. Commands that start and stop the sandbox change it, never two at a time.
+    /// Task that forwards shim events. Only the sandbox start and stop commands replace it, and they never run concurrently.
     listener: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -68,7 +69,7 @@ impl PodEffects {
         Self { runtime, reporter, start, answers, listener: Mutex::default() }
     }
 
-    /// Begins a command. What is only passed on is so before this returns: reports keep their order.
+    /// Starts a command. Status reports and Events are forwarded synchronously to preserve their order.
     pub(crate) fn begin(self: &Arc<Self>, command: PodCommand) {
         match command {
             PodCommand::ReportStatus(status) => {
@@ -116,7 +117,7 @@ impl PodEffects {
             Ok(Err(error)) => describe(&error),
             Err(error) => error.to_string(),
         };
-        tracing::error!(pod = %self.runtime.name, error, "the pod's record waits for the disk");
+        tracing::error!(pod = %self.runtime.name, error, "cannot write the pod record; will retry");
         Some(PodEvent::PersistFailed)
     }
 
@@ -144,14 +145,14 @@ impl PodEffects {
         }
     }
 
-    /// Passes on how things stand in a shim that was found running.
+    /// Forwards the container states of a shim that was already running.
     async fn announce(&self, status: &protocol::PodStatus) {
         for container in &status.containers {
             self.answers.event(self.runtime.event_of(container).await);
         }
     }
 
-    /// Passes on what a shim says, until it ends.
+    /// Forwards shim events until the shim exits.
     pub(crate) fn listen(&self, mut subscription: Subscription) {
         let (runtime, answers) = (Arc::clone(&self.runtime), self.answers.clone());
         let listener = tokio::spawn(async move {
@@ -162,7 +163,7 @@ impl PodEffects {
                     }
                     Ok(protocol::Event::Removed { .. }) => {}
                     Err(error) => {
-                        tracing::info!(pod = %runtime.name, error = describe(&error), "the pod's shim has ended");
+                        tracing::info!(pod = %runtime.name, error = describe(&error), "the pod's shim exited");
                         answers.event(PodEvent::SandboxLost);
                         return;
                     }
@@ -173,7 +174,7 @@ impl PodEffects {
     }
 
     fn listener(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -186,7 +187,7 @@ async fn run_blocking<T: Send + 'static>(
     Ok(result.unwrap_or_else(|panic| panic.resume()))
 }
 
-/// Waits until everything that an ended shim said has been passed on.
+/// Waits until all events of an exited shim have been forwarded.
 async fn drain(listener: Option<JoinHandle<()>>) {
     const LIMIT: Duration = Duration::from_secs(5);
     if let Some(mut listener) = listener

@@ -1,6 +1,6 @@
-//! What a pod leaves on this node: removed step by step, and if need be again and again.
+//! Cleanup of a pod's data on the node, with retries.
 //!
-//! The records of the pod and of its volumes go last, so that it can begin anew after a restart.
+//! The pod and volume records are removed last, so that cleanup can resume after a restart.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,17 +12,16 @@ use crate::logs::deleted_pods;
 use crate::remove_dir;
 use crate::volumes::VolumeDirs;
 
-/// When what could not be removed is tried again: soon, since mostly something is about to end, then ever less often,
-/// since then somebody has to see to it.
+/// Initial and maximum retry backoff. Most failures clear quickly, and persistent ones need an operator.
 const AGAIN_FIRST: Duration = Duration::from_secs(1);
 const AGAIN_LONGEST: Duration = Duration::from_secs(300);
 
-/// Clears away what is left of a pod that the API does not have any more, in the background and until nothing is.
+/// Cleans up a deleted pod in the background, retrying until it succeeds.
 pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
     tokio::spawn(async move {
         let mut wait = AGAIN_FIRST;
         while let Err(error) = clear_once(&host, &pod).await {
-            tracing::warn!(%pod, error, "what is left of a deleted pod is yet to be removed");
+            tracing::warn!(%pod, error, "cannot clean up a deleted pod; will retry");
             tokio::time::sleep(wait).await;
             wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
         }
@@ -39,7 +38,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
     removed.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// Removes a pod's own volumes, what its containers wrote, and its folder of this boot. Blocks.
+/// Removes a pod's local volumes, writable container layers and runtime directory. Blocks.
 pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     let folders = VolumeDirs::of(&host.config, uid);
     host.tokens.forget(uid);
@@ -51,11 +50,11 @@ pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     remove(&host.config.shim_dir(uid))
 }
 
-/// Puts a pod's logs away, and removes its record. Blocks.
+/// Archives a pod's logs and removes its record. Blocks.
 pub(crate) fn remove_traces(host: &Host, pod: &PodRef) -> Result<(), String> {
     let logs = host.config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid);
     if let Err(error) = deleted_pods::keep(&logs, &host.config.kept_log_dir(), SystemTime::now()) {
-        tracing::warn!(%pod, %error, "the logs of a deleted pod are not kept");
+        tracing::warn!(%pod, %error, "cannot archive the logs of a deleted pod");
     }
     remove(&logs)?;
     remove(&host.config.pod_dir(&pod.uid))

@@ -1,7 +1,7 @@
-//! The pods of this node: [`NodePods`] decides, and what it says is begun at once.
+//! Pod manager (compare the kubelet's sync loop). Drives [`NodePods`] and starts its commands immediately.
 //!
-//! Whatever can change a decision comes through one lock, under which the commands that follow from it are begun; so those
-//! of a pod begin in the order in which they were given.
+//! All inputs go through one lock, and the resulting commands start under that lock. A pod's commands therefore start in the order in which
+//! they were issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,23 +20,23 @@ use crate::interface::PodRef;
 use crate::pod::runtime::{PodRuntime, RunningSandbox};
 use crate::pod::{PodEffects, ResultSender};
 
-/// The pods of this node and what carries out their commands.
+/// This node's pods and their command executors.
 pub(crate) struct Pods {
     host: Arc<Host>,
     table: Mutex<Table>,
     answers: mpsc::UnboundedSender<(String, CommandResult)>,
-    /// Turns whenever something was decided.
+    /// Signalled after every state machine step.
     decided: watch::Sender<()>,
 }
 
 struct Table {
     node: NodePods,
-    /// By uid, for each pod that the node has.
+    /// The executor of each pod, keyed by UID.
     effects: BTreeMap<String, Arc<PodEffects>>,
 }
 
 impl Table {
-    /// Effects go by the pod as its lifecycle has it, not as the API does: that may have a size for which there is no room.
+    /// Gives the executor the state machine's version of the Pod. The API's version may contain a resize that does not fit.
     fn tell(&self, uid: &str) {
         if let (Some(effects), Some(lifecycle)) = (self.effects.get(uid), self.node.get(uid)) {
             effects.runtime.set_pod(Arc::clone(lifecycle.pod()));
@@ -45,7 +45,7 @@ impl Table {
 }
 
 impl Pods {
-    /// A node whose pods are not known yet.
+    /// Starts the manager before any pods are known.
     pub(crate) fn start(host: Arc<Host>) -> Arc<Self> {
         let settings = Settings {
             host_addresses: host.config.host_addresses.clone(),
@@ -59,7 +59,7 @@ impl Pods {
         pods
     }
 
-    /// Takes all pods that the API has for this node, and what was found on the node before the first such list.
+    /// Applies the full pod list for this node, together with the pods recovered before the first list.
     pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, RecoveredPod>) {
         let listed: BTreeMap<String, &Arc<Pod>> =
             pods.iter().map(|pod| (PodRef::of(pod).uid, pod)).collect();
@@ -70,7 +70,7 @@ impl Pods {
                 pod = uid,
                 alive = found.shim.is_some(),
                 wanted = pod.is_some(),
-                "a pod was found"
+                "recovered pod"
             );
             let (runtime, remains, subscription) = adopt::take_over(&self.host, &uid, pod, found);
             left.insert(uid.clone(), remains);
@@ -78,7 +78,7 @@ impl Pods {
         }
         self.locked(|table, now, out| {
             for (uid, effects, subscription) in adopted {
-                // Nobody hears what it says before the node knows the pod: that takes the lock.
+                // Handling a shim event takes the lock, so none is handled before the pod is registered.
                 if let Some(subscription) = subscription {
                     effects.listen(subscription);
                 }
@@ -92,7 +92,7 @@ impl Pods {
         });
     }
 
-    /// Takes a pod of this node as the API has it now.
+    /// Applies the current version of a Pod bound to this node.
     pub(crate) fn desire(&self, pod: Arc<Pod>) {
         self.locked(|table, now, out| {
             self.know(table, &pod);
@@ -102,19 +102,19 @@ impl Pods {
         });
     }
 
-    /// Lets the node decide, and begins what it says.
+    /// Runs a state machine step and starts the resulting commands.
     pub(crate) fn decide(&self, decide: impl FnOnce(&mut NodePods, Now, &mut Vec<NodeCommand>)) {
         self.locked(|table, now, out| decide(&mut table.node, now, out));
     }
 
-    /// What carries out the commands of the pod of this name.
+    /// Looks up a pod's runtime by name.
     pub(crate) fn find(&self, namespace: &str, name: &str) -> Option<Arc<PodRuntime>> {
         let table = self.table();
         let uid = PodRef::of(table.node.find(namespace, name)?.pod()).uid;
         table.effects.get(&uid).map(|effects| Arc::clone(&effects.runtime))
     }
 
-    /// The instance of a container that runs.
+    /// The running instance of a container.
     pub(crate) fn running_instance(&self, pod: &PodRef, container: &str) -> Option<Instance> {
         self.table().node.get(&pod.uid)?.running_instance(container)
     }
@@ -124,7 +124,7 @@ impl Pods {
         self.table().node.get(&pod.uid)?.newest_attempt(container)
     }
 
-    /// The pods that hold something of the node.
+    /// The pods that hold node resources.
     pub(crate) fn residents(&self) -> Vec<(PodRef, Arc<Pod>)> {
         let table = self.table();
         let all = table.effects.values().map(|effects| &effects.runtime);
@@ -134,7 +134,7 @@ impl Pods {
         all.filter(resident).map(|it| (it.name.clone(), it.pod())).collect()
     }
 
-    /// Tells a pod that it has to leave.
+    /// Evicts a pod.
     pub(crate) fn evict(&self, uid: &str, verdict: Rejection) {
         let event = CommandResult::Event(PodEvent::Evicted(verdict));
         self.decide(|node, now, out| node.hear(now, uid, event, out));
@@ -147,18 +147,18 @@ impl Pods {
         table.node.is_complete().then(|| images.collect())
     }
 
-    /// Waits until no pod has to be waited for before the node goes down; those that are late after `limit`.
+    /// Waits until all pods have stopped for node shutdown. Returns those still running after `limit`.
     pub(crate) async fn rest(&self, limit: Duration) -> Vec<PodRef> {
         let restless =
             || -> Vec<PodRef> { self.table().node.restless().map(|pod| PodRef::of(pod)).collect() };
         let mut decided = self.decided.subscribe();
         let resting = decided.wait_for(|()| restless().is_empty());
-        // The sender is here, so that only the limit can end this early.
+        // `self` owns the sender, so only the timeout can end the wait early.
         let _late = tokio::time::timeout(limit, resting).await;
         restless()
     }
 
-    /// Has ready what carries out the commands of a pod.
+    /// Creates the pod's executor if it has none.
     fn know(&self, table: &mut Table, pod: &Arc<Pod>) {
         let uid = PodRef::of(pod).uid;
         table.effects.entry(uid).or_insert_with(|| {
@@ -197,12 +197,12 @@ impl Pods {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Passes on what comes of commands, and wakes pods when they want to be.
+/// Feeds command results and timer expirations to the state machine.
 async fn run(pods: Arc<Pods>, mut answers: mpsc::UnboundedReceiver<(String, CommandResult)>) {
     let mut decided = pods.decided.subscribe();
     loop {

@@ -1,5 +1,5 @@
-//! Connections to a pod's ports, made from inside its network namespace: to its loopback address, as its own programs make them, or to
-//! the one that others know. From there nobody gets anywhere that the pod itself does not.
+//! Pod connections for `kubectl port-forward` and proxying. They originate inside the pod's network namespace and go to its loopback
+//! address or pod IP, so a client can only reach what the pod can.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
-/// The other end is on the same machine, and accepts by its kernel; longer takes only a program that accepts nothing any more.
+/// Connect timeout. The local kernel accepts immediately unless the listener has stopped accepting.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Connects to a port in a network namespace (`/proc/<pid>/ns/net`).
@@ -21,12 +21,12 @@ pub(crate) async fn connect(namespace: &Path, port: u16) -> io::Result<TcpStream
         Ok(stream) => return Ok(stream),
         Err(error) => error,
     };
-    // Some programs take `localhost` for the address of IPv6 alone. Without one there, the first refusal is the one to tell.
+    // Some servers bind `localhost` on IPv6 only. If that also fails, report the IPv4 error.
     let Ok(v6) = v6 else { return Err(refused) };
     connect_to(v6, Ipv6Addr::LOCALHOST.into(), port).await.map_err(|_| refused)
 }
 
-/// Connects to a port at one address, from a network namespace that has it.
+/// Connects to an address from inside the network namespace that owns it.
 pub(crate) async fn connect_at(namespace: &Path, address: SocketAddr) -> io::Result<TcpStream> {
     let [v4, v6] = sockets(File::open(namespace)?).await?;
     let socket = if address.is_ipv4() { v4 } else { v6 };
@@ -38,8 +38,8 @@ async fn connect_to(socket: TcpSocket, address: IpAddr, port: u16) -> io::Result
     tokio::time::timeout(CONNECT_LIMIT, connected).await?
 }
 
-/// Sockets for IPv4 and IPv6. They stay in the namespace where they were made, whoever uses them; so only making them takes a
-/// thread of its own, which is not lent to anybody after it has moved.
+/// Creates an IPv4 and an IPv6 socket in a network namespace. A socket stays in the namespace where it was created, so only creation needs
+/// a dedicated thread, which is not reused afterwards.
 async fn sockets(namespace: File) -> io::Result<[io::Result<TcpSocket>; 2]> {
     let (made, sockets) = oneshot::channel();
     std::thread::Builder::new().name("pod-port".to_owned()).spawn(move || {
@@ -48,7 +48,7 @@ async fn sockets(namespace: File) -> io::Result<[io::Result<TcpSocket>; 2]> {
             Some(LinkNameSpaceType::Network),
         );
         let both = inside.map(|()| [TcpSocket::new_v4(), TcpSocket::new_v6()]);
-        // Who asked may have gone.
+        // The caller may have been cancelled.
         let _ = made.send(both.map_err(io::Error::from));
     })?;
     sockets.await.map_err(io::Error::other)?
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_is_looked_for_in_the_pods_namespace_and_nowhere_else() {
+    async fn port_forward_connects_only_inside_the_pod_namespace() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_is_found_only_at_the_address_that_is_meant() {
+    async fn connect_at_uses_only_the_given_address() {
         let listener = TcpListener::bind("127.0.0.2:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let here = Path::new("/proc/self/ns/net");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_on_which_nobody_listens_refuses() {
+    async fn closed_port_refuses_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         drop(listener);

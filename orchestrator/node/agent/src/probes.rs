@@ -1,4 +1,4 @@
-//! Running a probe once: HTTP, TCP, gRPC, or a command in the container.
+//! Liveness, readiness and startup probe execution (the kubelet's prober): HTTP, TCP, gRPC and exec.
 
 mod grpc;
 
@@ -14,17 +14,17 @@ use crate::exec::{self, CapturedOutput};
 use crate::http;
 use crate::shim::Shim;
 
-/// What a probe is run against.
+/// The container to probe.
 pub(crate) struct Target<'a> {
     pub(crate) container: &'a Container,
     pub(crate) shim: &'a Shim,
-    /// The instance in the shim.
+    /// The container ID in the shim.
     pub(crate) id: String,
     /// The pod's primary address.
     pub(crate) address: Option<IpAddr>,
 }
 
-/// Runs a probe once, within its time-out.
+/// Runs a probe once, within its timeout.
 pub(crate) async fn run(probe: &Probe, target: &Target<'_>) -> ProbeOutcome {
     let seconds = probe
         .timeout_seconds
@@ -83,7 +83,7 @@ async fn by_tcp(
         None => target.address,
     };
     let (Some(address), Some(port)) = (address, http::port_number(port, target.container)) else {
-        return ProbeOutcome::Unknown("the probe's address or port is not known".to_owned());
+        return ProbeOutcome::Unknown("cannot resolve the probe's address or port".to_owned());
     };
     let address = SocketAddr::new(address, port);
     match tokio::time::timeout(limit, TcpStream::connect(address)).await {
@@ -116,7 +116,7 @@ mod tests {
             .await
     }
 
-    /// A server that answers each request with what `answer` makes of it.
+    /// Starts a server that responds to each request with the closure's result.
     async fn server(answer: fn(&str) -> String) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
         let port = listener.local_addr().expect("an address").port();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_probe_judges_by_the_status() {
+    async fn http_probe_result_depends_on_status_code() {
         let port = server(|request| {
             let good =
                 request.starts_with("GET /ok?x=1 HTTP/1.1") && request.contains("x-probe: yes");
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refused_connections_fail_in_the_words_of_kubelet() {
+    async fn refused_probe_connection_uses_kubelet_message() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
         let port = listener.local_addr().expect("an address").port();
         assert_eq!(probe(json!({"tcpSocket": {"port": port}}), port).await, ProbeOutcome::Success);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_server_fails_by_the_time_out_and_a_dead_shim_is_not_the_containers_fault() {
+    async fn probe_fails_on_timeout_and_is_unknown_on_dead_shim() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
         let port = listener.local_addr().expect("an address").port();
         let outcome = probe(json!({"httpGet": {"port": port}, "timeoutSeconds": 1}), port).await;

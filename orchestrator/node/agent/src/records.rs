@@ -1,4 +1,4 @@
-//! Pods' records on disk: `<state>/<uid>/record`, replaced whole and durably.
+//! On-disk pod records (checkpoints) at `<state>/<uid>/record`, replaced atomically and durably.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use podium_shim_protocol::record::{self, RecordError};
 
 const NAME: &str = "record";
 
-/// Writes a pod's record into its folder, which is made if missing.
+/// Writes a pod's record, creating its directory if needed.
 pub(crate) fn write(pod_dir: &Path, pod: &PodRecord) -> Result<(), RecordError> {
     fs::create_dir_all(pod_dir).map_err(|source| RecordError::Io {
         action: "make",
@@ -19,8 +19,8 @@ pub(crate) fn write(pod_dir: &Path, pod: &PodRecord) -> Result<(), RecordError> 
     record::write(&pod_dir.join(NAME), pod)
 }
 
-/// The pods that have a folder, with the record where there is a good one. A damaged record is not an error of the
-/// node: the pod is then as good as new, and what is left of it is cleaned up.
+/// Lists the pod directories with their valid records. A corrupt record is not a node error: the pod is treated as new and its leftovers
+/// are cleaned up.
 pub(crate) fn scan(state_dir: &Path) -> io::Result<Vec<(String, Option<PodRecord>)>> {
     let folders = match fs::read_dir(state_dir) {
         Ok(folders) => folders,
@@ -33,7 +33,7 @@ pub(crate) fn scan(state_dir: &Path) -> io::Result<Vec<(String, Option<PodRecord
         let Ok(uid) = folder.file_name().into_string() else { continue };
         let path: PathBuf = folder.path().join(NAME);
         let record = record::read(&path).unwrap_or_else(|error| {
-            tracing::warn!(pod = uid, %error, "a pod's record cannot be used");
+            tracing::warn!(pod = uid, %error, "cannot read a pod record");
             None
         });
         found.push((uid, record));
@@ -49,7 +49,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn records_come_back_and_a_damaged_one_costs_only_itself() {
+    fn records_round_trip_and_corruption_affects_only_one_pod() {
         let state = tempfile::tempdir().expect("a folder");
         let record = |uid: &str| {
             PodRecord::V1(PodRecordV1 { uid: uid.to_owned(), ..PodRecordV1::default() })
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn first_form_of_the_record_is_read_for_ever() {
+    fn v1_pod_record_stays_readable() {
         // Frozen: these bytes were written by the first version and must decode in every later one.
         let bytes: &[u8] = &[
             0x01, 0x00, // version of the file
@@ -74,7 +74,7 @@ mod tests {
             0x01, 0x02, // running attempt 2
             0x03, // next attempt 3
             0x00, // not done
-            0x00, 0x00, // no ends
+            0x00, 0x00, // no terminations
             0x00, // no image
             0x00, // no back-off
             0x00, // not waiting

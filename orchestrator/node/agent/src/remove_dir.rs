@@ -1,17 +1,16 @@
-//! Removing a folder with all that is in it: the one way in which the agent does that.
+//! Safe recursive directory removal. The agent removes directory trees only through this module.
 //!
-//! Pods' folders hold what containers wrote, and something else may be mounted in them: a disk, or a folder of this
-//! node that is nobody's to delete.
+//! Pod directories contain container-written files, and may contain mounts of a disk or host directory that must not be deleted.
 //!
 //! # Invariants
 //!
-//! - No symbolic link is followed.
-//! - No mount point is entered, also not that of a bind mount, which is of the same device as what is around it. The
-//!   kernel sees to that with each step (`RESOLVE_NO_XDEV`, openat2(2)), so nothing can be mounted in between.
-//! - What is on record as mounted by this node is unmounted first. Everything else that is mounted stays, with the
-//!   folders that lead to it, and is reported; the removal can be repeated.
-//! - It takes a few descriptors, no recursion and bounded memory, however deep containers have nested their folders: what lies
-//!   deeper than [`LEVELS_MAX`] is moved up first.
+//! - Symlinks are never followed.
+//! - Mount points are never entered, including bind mounts from the same device. The kernel enforces this at each step (`RESOLVE_NO_XDEV`,
+//!   openat2(2)), so there is no race with new mounts.
+//! - Mounts recorded by this node are unmounted first. Other mounts and their parent directories stay and are reported. The removal can be
+//!   retried.
+//! - Removal uses a few descriptors, no recursion and bounded memory at any depth. Directories deeper than [`LEVELS_MAX`] are moved up
+//!   first.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, OsStr};
@@ -29,27 +28,24 @@ use thiserror::Error;
 
 use crate::mounts::{self, Mount};
 
-/// Folders of one folder that are remembered at a time; a container may have made millions.
+/// Maximum subdirectories buffered per directory. A container may have created millions.
 const FOLDERS_AT_ONCE: usize = 1024;
 
-/// How deep the removal goes. No path of the system reaches deeper than half of its 4,096 bytes, so what is deeper was nested by
-/// steps, to do harm: a disk of 10 GB has room for half a million levels, whose names alone would fill a small machine's memory.
+/// Maximum traversal depth. A 4,096-byte path has at most this many components, so deeper nesting is malicious. A 10 GB disk fits half a
+/// million levels, whose names alone would fill a small machine's memory.
 const LEVELS_MAX: usize = 2048;
 
-/// Why something is left.
+/// The reason why a removal is incomplete.
 #[derive(Debug, Error)]
 pub(crate) enum RemovalError {
-    /// Something is mounted that is not on record.
-    #[error("{} is left: something is mounted there that is not the pod's", .0.display())]
+    /// The tree contains an unrecorded mount.
+    #[error("{} is left in place: something is mounted there that does not belong to the pod", .0.display())]
     Mounted(PathBuf),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To what.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -59,11 +55,11 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(Errno) -> RemovalErr
     move |error| RemovalError::Io { action, path: path.to_owned(), source: error.into() }
 }
 
-/// Unmounts `ours` and removes a folder; one that is not there is removed. Goes on past what cannot be removed, and
-/// returns the first such thing.
+/// Unmounts `ours` and removes a directory tree. A missing directory is a success. Continues past entries that cannot be removed, and
+/// returns the first error.
 pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> {
     mounts::unmount(ours).map_err(|source| RemovalError::Io {
-        action: "unmount what is mounted in",
+        action: "unmount the mounts in",
         path: folder.to_owned(),
         source,
     })?;
@@ -71,7 +67,7 @@ pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> 
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
     let here = match openat(CWD, parent.unwrap_or(Path::new(".")), flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
-        here => here.map_err(failed("open the folder of", folder))?,
+        here => here.map_err(failed("open the parent directory of", folder))?,
     };
     let name = folder.file_name().and_then(|name| CString::new(name.as_bytes()).ok());
     let name = name.ok_or(Errno::INVAL).map_err(failed("remove", folder))?;
@@ -87,15 +83,15 @@ pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> 
     removal.failure.map_or(Ok(()), Err)
 }
 
-/// A folder between the root of the removal and where it stands.
+/// A directory on the path from the removal root to the current directory.
 struct Level {
-    /// Its name in the folder above.
+    /// The directory's name in its parent.
     name: CString,
-    /// The folder above, to know it again on the way back.
+    /// The parent's identity, verified when ascending.
     above: DirectoryId,
-    /// Folders in it that are yet to be removed.
+    /// Subdirectories still to be removed.
     folders: Vec<CString>,
-    /// What is in it and cannot be removed.
+    /// Entries that cannot be removed.
     left: BTreeSet<CString>,
 }
 
@@ -103,14 +99,14 @@ struct Level {
 type DirectoryId = (u64, u64);
 
 struct Removal {
-    /// The folder where it stands.
+    /// The current directory.
     here: OwnedFd,
-    /// The same for messages.
+    /// The current directory's path, for messages.
     path: PathBuf,
     levels: Vec<Level>,
-    /// The folder that is removed, where deeper ones are moved to.
+    /// The removal root, into which overly deep directories are moved.
     top: Option<OwnedFd>,
-    /// How many were.
+    /// The number of directories moved.
     moved: u64,
     failure: Option<RemovalError>,
 }
@@ -128,7 +124,7 @@ impl Removal {
         Ok(())
     }
 
-    /// Goes into a folder, unless something is mounted on it.
+    /// Descends into a directory unless it is a mount point.
     fn enter(&mut self, name: CString) {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
@@ -141,14 +137,14 @@ impl Removal {
                 let (folders, left) = (Vec::new(), BTreeSet::new());
                 self.levels.push(Level { name, above, folders, left });
             }
-            // A file, or a link in place of the folder.
+            // The entry is a file or a symlink.
             Err(Errno::NOTDIR | Errno::LOOP) => self.unlink(name, AtFlags::empty()),
             Err(error) => self.keep(name, error),
         }
     }
 
-    /// Moves a folder to the top, where it is found when everything else there is gone. What is mounted on it holds it back;
-    /// what is mounted below it goes with it.
+    /// Moves a directory to the removal root, where it is processed after the other entries. Fails for a mount point; mounts below the
+    /// directory move with it.
     fn move_up(&mut self, name: CString) {
         let Some(top) = &self.top else { return };
         let moved = loop {
@@ -164,7 +160,7 @@ impl Removal {
         }
     }
 
-    /// Removes the files of the folder and notes its folders; false if there are none.
+    /// Removes the current directory's files and queues its subdirectories. Returns false if there are no subdirectories.
     fn clear_files(&mut self) -> Result<bool, RemovalError> {
         let listed = Dir::read_from(&self.here).map_err(failed("list", &self.path))?;
         let mut folders = Vec::new();
@@ -175,7 +171,7 @@ impl Removal {
             if known || name == c"." || name == c".." {
                 continue;
             }
-            // A file system that does not say what it is makes everything a folder first.
+            // Entries of unknown type are tried as directories first.
             if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) {
                 folders.push(name.to_owned());
             } else {
@@ -192,14 +188,14 @@ impl Removal {
         Ok(found)
     }
 
-    /// Goes back up and removes the folder, which is empty but for what is left.
+    /// Ascends to the parent and removes the directory, unless it contains unremovable entries.
     fn leave(&mut self) -> Result<(), RemovalError> {
         let Some(level) = self.levels.pop() else { return Ok(()) };
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
         let above = openat(&self.here, c"..", flags, Mode::empty());
         let above = above.map_err(failed("return from", &self.path))?;
         if id_of(&above).map_err(failed("return from", &self.path))? != level.above {
-            // Somebody has moved it: what is above now is none of this removal's business.
+            // The directory was moved concurrently, and its new parent may be outside the tree.
             return Err(failed("return from", &self.path)(Errno::STALE));
         }
         self.here = above;
@@ -218,14 +214,14 @@ impl Removal {
         }
     }
 
-    /// Leaves something where it is.
+    /// Records an entry that cannot be removed.
     fn keep(&mut self, name: CString, error: Errno) {
         if error == Errno::NOENT {
             return;
         }
         let path = self.path.join(os(&name));
         self.failure.get_or_insert_with(|| match error {
-            // The first from a folder, the second from a file that something is mounted on.
+            // A mount point gives EXDEV if it is a directory and EBUSY if it is a file.
             Errno::XDEV | Errno::BUSY => RemovalError::Mounted(path),
             error => failed("remove", &path)(error),
         });

@@ -1,4 +1,4 @@
-//! A pod's shim as a process: starting it, hearing of its end, and clearing away what it leaves.
+//! Pod sandbox management: starts and stops the shim process and cleans up after it.
 
 use std::fs;
 use std::io;
@@ -16,16 +16,16 @@ use crate::mounts::{self, Mount};
 use crate::remove_dir;
 use crate::shim::Shim;
 
-/// Starting a shim is an exec and some mounts; under emulation that is seconds.
+/// Shim start timeout. The exec and mounts take seconds under emulation.
 const LAUNCH_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long killed processes may take to be gone before it is said that they are not.
+/// Timeout for killed processes to exit.
 const KILL_LIMIT: Duration = Duration::from_secs(10);
 
-/// How often a condition is looked at that nobody announces.
+/// Polling interval for conditions that have no notification.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// Starts shims as processes: the one launcher that ships.
+/// The production launcher, which starts shims as processes.
 #[derive(Debug, Clone)]
 pub struct ProcessLauncher {
     program: PathBuf,
@@ -52,7 +52,7 @@ impl ShimLauncher for ProcessLauncher {
             command.kill_on_drop(true).env_clear();
             let output = tokio::time::timeout(LAUNCH_LIMIT, command.output())
                 .await
-                .map_err(|_| LaunchError("the shim did not come up in time".to_owned()))?
+                .map_err(|_| LaunchError("timed out waiting for the shim to start".to_owned()))?
                 .map_err(|error| {
                     LaunchError(format!("cannot run {}: {error}", self.program.display()))
                 })?;
@@ -65,7 +65,7 @@ impl ShimLauncher for ProcessLauncher {
     }
 }
 
-/// Ends a pod's shim and every process of the pod, whatever state they are in.
+/// Terminates a pod's shim and all of its processes, in any state.
 pub(crate) async fn end(dir: &Path, group: &Path) -> Result<(), String> {
     let shim = Shim::at(dir);
     if shim.stop_pod().await.is_ok() {
@@ -73,17 +73,17 @@ pub(crate) async fn end(dir: &Path, group: &Path) -> Result<(), String> {
             shim.status().await.is_ok_and(|status| status.containers.iter().all(is_over))
         })
         .await;
-        // A shim that does not go is killed with the rest.
+        // A shim that does not exit is killed with the cgroup.
         let _refused = shim.shutdown().await;
     }
     clear(dir, group).await
 }
 
-/// Kills what is left of a pod, and removes the shim's files and what it has mounted.
+/// Kills a pod's remaining processes and removes the shim's files and mounts.
 pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
     cgroup::kill(group).map_err(|error| describe(&error))?;
     if !wait_for(KILL_LIMIT, || async { !cgroup::is_populated(group) }).await {
-        return Err("processes of the pod do not die".to_owned());
+        return Err("timed out waiting for the pod's processes to exit after SIGKILL".to_owned());
     }
     cgroup::remove(group).map_err(|error| describe(&error))?;
     let dir = dir.to_owned();
@@ -92,7 +92,7 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
         for folder in ["containers", "shm"] {
             remove_dir::remove(&dir.join(folder), &ours).map_err(|error| error.to_string())?;
         }
-        // The configuration last: it says whose the mounts were.
+        // Remove the configuration last, because it proves ownership of the mounts.
         for file in [paths::socket(&dir), paths::pid_file(&dir), paths::pod_config(&dir)] {
             let _absent = fs::remove_file(file);
         }
@@ -101,9 +101,8 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
     cleared.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// What a shim that was killed has left mounted. One that kept the node's mount namespace mounts its containers' roots
-/// there, and the volumes beside them, folders of the node among these: its configuration, on disk before it started,
-/// tells that they are its own and not somebody else's.
+/// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there, including host
+/// directories. Its configuration, written before it started, shows that it owns these mounts.
 fn shims_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     let config: Option<PodConfig> = record::read(&paths::pod_config(dir)).ok().flatten();
     if config.is_none_or(|config| !config.host_mounts) {
@@ -114,12 +113,12 @@ fn shims_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     Ok(ours)
 }
 
-/// How an instance ended, if its shim recorded it.
+/// An instance's exit record, if its shim wrote one.
 pub(crate) fn recorded_exit(dir: &Path, id: &str) -> Option<ExitRecord> {
     record::read(&paths::exit_record(dir, id)).ok().flatten()
 }
 
-/// The end of an instance in the words of its pod's lifecycle.
+/// Converts an exit record for the pod state machine.
 pub(crate) fn exit_of(record: &ExitRecord, message: Option<String>) -> Exit {
     Exit {
         code: record.code,

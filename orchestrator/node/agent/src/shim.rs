@@ -1,7 +1,7 @@
-//! An asynchronous client of a pod's shim.
+//! Asynchronous client for a pod's shim (compare the kubelet's CRI client).
 //!
-//! Every request gets a connection of its own: they are local and cheap, and no answer waits behind another's. What
-//! the protocol says, and what a connection is for after `Subscribe` and `Exec`, stands in `podium-shim-protocol`.
+//! Each request uses a new connection, which is local and cheap and avoids head-of-line blocking. `podium-shim-protocol` defines the
+//! protocol, including the use of a connection after `Subscribe` and `Exec`.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,32 +17,32 @@ use thiserror::Error;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// A shim answers from memory or after a few system calls; a container's creation is some tens of milliseconds, a
-/// second under emulation. Longer than this means that it hangs.
+/// Timeout after which the shim is considered hung. Most requests need a few system calls at most. Creating a container takes tens of
+/// milliseconds, or a second under emulation.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 
-/// Why a shim did not do what it was asked.
+/// A failed shim request.
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
-    /// Its socket fails: it is dead or not there yet.
+    /// Socket I/O failed: the shim is dead or has not started yet.
     #[error("the pod's shim cannot be reached: {0}")]
     Unreachable(#[source] io::Error),
-    /// It does not answer.
-    #[error("the pod's shim does not answer")]
+    /// The request timed out.
+    #[error("request to the pod's shim timed out")]
     Silent,
-    /// It speaks something else.
-    #[error("the pod's shim cannot be understood")]
+    /// A frame could not be encoded or decoded.
+    #[error("protocol error on the connection to the pod's shim")]
     Frame(#[from] FrameError),
-    /// It refused.
+    /// The shim returned an error.
     #[error("{}", .0.message)]
     Refused(Failure),
-    /// It answered another question.
-    #[error("the pod's shim answered something else")]
+    /// The reply does not match the request.
+    #[error("unexpected reply from the pod's shim")]
     Unexpected,
 }
 
 impl ShimError {
-    /// The class of a refusal.
+    /// The failure kind, if the shim returned an error.
     pub(crate) fn kind(&self) -> Option<FailureKind> {
         match self {
             Self::Refused(failure) => Some(failure.kind),
@@ -51,19 +51,19 @@ impl ShimError {
     }
 }
 
-/// Where a pod's shim listens.
+/// A client for one pod's shim.
 #[derive(Debug, Clone)]
 pub(crate) struct Shim {
     socket: PathBuf,
 }
 
 impl Shim {
-    /// The shim of the pod whose folder this is.
+    /// Returns the client for the pod directory `dir`.
     pub(crate) fn at(dir: &Path) -> Self {
         Self { socket: paths::socket(dir) }
     }
 
-    /// How the pod is.
+    /// Returns the pod's status.
     pub(crate) async fn status(&self) -> Result<PodStatus, ShimError> {
         match self.ask(&Request::Status).await? {
             Reply::Status(status) => Ok(status),
@@ -71,7 +71,7 @@ impl Shim {
         }
     }
 
-    /// How the pod is, and every change from then on.
+    /// Returns the pod's status and a subscription to later changes.
     pub(crate) async fn subscribe(&self) -> Result<(PodStatus, Subscription), ShimError> {
         let mut connection = Connection::open(&self.socket).await?;
         match limited(connection.call(&Request::Subscribe, &[])).await? {
@@ -80,7 +80,7 @@ impl Shim {
         }
     }
 
-    /// Makes a container.
+    /// Creates a container.
     pub(crate) async fn create(&self, config: ContainerConfig) -> Result<(), ShimError> {
         match self.ask(&Request::Create(Box::new(config))).await? {
             Reply::Created { .. } => Ok(()),
@@ -88,7 +88,7 @@ impl Shim {
         }
     }
 
-    /// Lets a created container run.
+    /// Starts a created container.
     pub(crate) async fn start(&self, id: &str) -> Result<(), ShimError> {
         self.done(&Request::Start { id: id.to_owned() }).await
     }
@@ -98,7 +98,7 @@ impl Shim {
         self.done(&Request::Signal { id: id.to_owned(), signal, all }).await
     }
 
-    /// Forgets a container that ended.
+    /// Removes an exited container.
     pub(crate) async fn remove(&self, id: &str) -> Result<(), ShimError> {
         self.done(&Request::Remove { id: id.to_owned() }).await
     }
@@ -108,12 +108,12 @@ impl Shim {
         self.done(&Request::StopPod).await
     }
 
-    /// Ends the shim.
+    /// Shuts down the shim.
     pub(crate) async fn shutdown(&self) -> Result<(), ShimError> {
         self.done(&Request::Shutdown).await
     }
 
-    /// Runs a process in a container, on the given standard streams or on a terminal whose master side comes back.
+    /// Runs a process in a container, with the given stdio or on a terminal whose master side is returned.
     pub(crate) async fn exec(
         &self,
         container: &str,
@@ -135,7 +135,7 @@ impl Shim {
         Ok((Exec(connection), master))
     }
 
-    /// Joins a container's standard streams until the value is dropped or the container ends.
+    /// Attaches to a container's stdio until the result is dropped or the container exits.
     pub(crate) async fn attach(
         &self,
         id: &str,
@@ -178,7 +178,7 @@ pub(crate) enum ExecStdio {
 pub(crate) struct Exec(Connection);
 
 impl Exec {
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub(crate) async fn wait(mut self) -> Result<ExecExit, ShimError> {
         match self.0.receive().await? {
             Reply::ExecExited(exit) => Ok(exit),
@@ -187,22 +187,22 @@ impl Exec {
     }
 }
 
-/// Standard streams that are joined to a container's.
+/// An attachment to a container's stdio.
 pub(crate) struct Attachment(Connection);
 
 impl Attachment {
-    /// Waits until the container has ended.
+    /// Waits for the container to exit.
     pub(crate) async fn wait(mut self) {
-        // Whatever ends the connection ends the attachment.
+        // The attachment ends when the connection closes for any reason.
         let _end = self.0.receive().await;
     }
 }
 
-/// The changes of a pod.
+/// A stream of shim events for one pod.
 pub(crate) struct Subscription(Connection);
 
 impl Subscription {
-    /// The next change; an error when the shim has ended.
+    /// Returns the next event, or an error if the shim has exited.
     pub(crate) async fn next_event(&mut self) -> Result<Event, ShimError> {
         match self.0.receive().await? {
             Reply::Event(event) => Ok(event),

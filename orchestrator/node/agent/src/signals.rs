@@ -1,4 +1,4 @@
-//! Names of signals, as images and specs give them.
+//! Parser for stop signal names in images and pod specs.
 
 /// SIGTERM.
 pub(crate) const TERM: i32 = 15;
@@ -40,7 +40,7 @@ mod tests {
     use super::number;
 
     #[test]
-    fn signals_are_known_by_name_and_number() {
+    fn signals_parse_by_name_and_number() {
         let cases = [
             ("SIGTERM", 15),
             ("term", 15),

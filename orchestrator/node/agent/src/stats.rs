@@ -1,6 +1,6 @@
-//! What the node, its pods and their containers use.
+//! Resource usage of the node, pods and containers (the kubelet's Summary API).
 //!
-//! Everything is read when somebody asks. Only the processor time of each group is noted in between, so that there is a rate at once.
+//! Statistics are read on demand. Only each cgroup's CPU time is sampled periodically, so that a rate is available immediately.
 
 mod cgroup;
 pub(crate) mod inventory;
@@ -28,23 +28,22 @@ use crate::volume_manager::usage::PodVolumeUsage;
 
 pub(crate) use cgroup::held_bytes;
 
-/// Between two notes. A rate is over at least as long: fifty periods of a limit, so that the one that is cut off is two per cent.
+/// CPU sampling interval and minimum rate window. It spans 50 CPU quota periods, so a partial period causes an error of 2%.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// How much processor time each group had had, and when.
+/// The sample time and cumulative CPU time of each cgroup.
 type CpuSample = BTreeMap<PathBuf, (Instant, u64)>;
 
-/// See the module.
 pub(crate) struct StatsCollector {
     host: Arc<Host>,
     pods: Weak<Pods>,
-    /// The last two, the latest first.
+    /// The last two CPU samples, newest first.
     notes: Mutex<VecDeque<CpuSample>>,
-    /// Files are counted for one who asks at a time.
+    /// Serializes disk usage scans.
     counting: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// A pod, and what runs of it.
+/// A pod and its running container instances.
 struct RunningPod {
     name: PodRef,
     pod: Arc<Pod>,
@@ -53,7 +52,7 @@ struct RunningPod {
 }
 
 impl StatsCollector {
-    /// Takes notes for as long as there are `pods`.
+    /// Starts CPU sampling, which runs until `pods` is dropped.
     pub(crate) fn start(host: Arc<Host>, pods: Weak<Pods>) -> Arc<Self> {
         let gauge =
             Arc::new(Self { host, pods, notes: Mutex::default(), counting: Arc::default() });
@@ -88,7 +87,7 @@ impl StatsCollector {
         spawn_blocking(read).await
     }
 
-    /// These files are in memory: reading them waits for nothing.
+    /// Takes a CPU sample. cgroup files are in memory, so the reads do not block.
     fn note(&self) {
         let mut groups = vec![self.host.config.cgroup_root.clone()];
         for resident in self.residents() {
@@ -116,7 +115,7 @@ impl StatsCollector {
         pods.residents().into_iter().map(resident).collect()
     }
 
-    /// `None` of a group that is not there.
+    /// Reads a cgroup's usage. Returns `None` if the cgroup does not exist.
     fn load(&self, path: &Path) -> Option<Load> {
         let now = Instant::now();
         let mut load = cgroup::load(path, self.host.now().wall)?;

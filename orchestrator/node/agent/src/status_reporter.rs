@@ -1,4 +1,5 @@
-//! Carrying a pod's status to the API: always the newest, never too often, until the API has it.
+//! Pod status writer (the kubelet's status manager). Sends only the latest status, rate-limits writes, and retries while the API is
+//! unavailable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,30 +10,29 @@ use tokio::sync::watch;
 use crate::host::Host;
 use crate::interface::{PodRef, SinkError};
 
-/// The least time between two writes for one pod. The first change of a quiet pod goes out at once; a burst, such as a
-/// start with all its small steps, becomes a few writes.
+/// Minimum interval between writes for one pod. The first change is sent immediately, and bursts such as pod startup are coalesced.
 const BREATH: Duration = Duration::from_millis(100);
 
-/// Between attempts while the API cannot be reached; a cluster without a leader comes back in seconds.
+/// Initial and maximum backoff while the API is unavailable. A leader election takes seconds.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_LONGEST: Duration = Duration::from_secs(5);
 
-/// What is to be told to the API.
+/// Updates to send to the API server.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct PendingStatus {
     /// With a sequence number: an unchanged status is reported again after the leader has marked the pod not ready.
     status: Option<(u64, PodStatus)>,
-    /// The object is to be deleted after its last status; counts the requests.
+    /// Counts the requests to delete the Pod after its final status.
     deletions: u64,
 }
 
-/// The sending end of one pod's reports.
+/// Handle for submitting one pod's status updates.
 pub(crate) struct StatusReporter {
     wanted: watch::Sender<PendingStatus>,
 }
 
 impl StatusReporter {
-    /// Starts a pod's reporter; `gone` is called when the API turns out not to have the pod any more.
+    /// Starts a pod's reporter. `gone` is called if the Pod no longer exists in the API.
     pub(crate) fn start(
         host: Arc<Host>,
         pod: PodRef,
@@ -82,11 +82,11 @@ async fn run(
                 return;
             }
             Some(Err(SinkError::Refused(message))) => {
-                tracing::error!(pod = %pod, message, "the API refuses the pod's status");
+                tracing::error!(pod = %pod, message, "the API server rejected the pod status");
                 sent = next;
             }
             Some(Err(SinkError::Unavailable(message))) => {
-                tracing::debug!(pod = %pod, message, "the pod's status waits for the API");
+                tracing::debug!(pod = %pod, message, "cannot write the pod status; will retry");
                 tokio::time::sleep(delay).await;
                 delay = delay.saturating_mul(2).min(RETRY_LONGEST);
                 continue;

@@ -1,4 +1,4 @@
-//! Streams into containers: exec and attach, as the API serves them.
+//! Container streams for `kubectl exec` and `kubectl attach`.
 
 use std::fs::File;
 use std::io;
@@ -19,33 +19,31 @@ use crate::shim::{ExecStdio, Shim, ShimError};
 /// A terminal's size in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Columns.
     pub columns: u16,
-    /// Rows.
     pub rows: u16,
 }
 
-/// What a client wants of an exec or attach.
+/// Options of an exec or attach request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExecOptions {
-    /// Feed its standard input.
+    /// Connect stdin.
     pub stdin: bool,
-    /// Hear its standard output.
+    /// Connect stdout.
     pub stdout: bool,
-    /// Hear its standard error; not with a terminal, which has only one output.
+    /// Connect stderr. Not available with a terminal, which has a single output.
     pub stderr: bool,
-    /// Give it a terminal. For an attach: the container has one.
+    /// Allocate a terminal. For attach, states that the container has one.
     pub tty: bool,
 }
 
-/// How a command in a container ended.
+/// The exit status of an exec command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExecExit {
     /// The exit code; 128 plus the signal's number if a signal ended it.
     pub code: i32,
 }
 
-/// Why there is no stream.
+/// A failed exec, attach or port connection.
 #[derive(Debug, Error)]
 pub enum StreamError {
     /// This node does not have the pod.
@@ -54,7 +52,7 @@ pub enum StreamError {
     /// The pod has no such container.
     #[error("container {0} is not valid for pod {1}")]
     NoContainer(String, String),
-    /// The container does not run.
+    /// The container is not running.
     #[error("container not found (\"{0}\")")]
     NotRunning(String),
     /// The program is not in the container or cannot be executed; clients see this as an exit with the code.
@@ -62,33 +60,30 @@ pub enum StreamError {
     CannotExecute {
         /// 126 or 127.
         code: i32,
-        /// For people.
         message: String,
     },
-    /// Nothing of the pod runs.
+    /// The pod's sandbox is not running.
     #[error("pod {0} has no sandbox")]
     NoSandbox(String),
-    /// Nobody answers at a port of the pod.
+    /// Connecting to the port on the pod's loopback address failed.
     #[error("failed to connect to localhost:{port} inside the pod's network namespace: {reason}", reason = source.kind())]
     Port {
-        /// Which.
         port: u16,
-        /// The cause.
         source: io::Error,
     },
     /// The pod has no address yet.
     #[error("pod {0} has no address")]
     NoAddress(String),
-    /// Nobody answers at the pod's address; in the words that Kubernetes has for it.
+    /// Connecting to the pod IP failed. The message uses Kubernetes' wording.
     #[error("{0}")]
     Address(String),
-    /// The container does not wait for its client any more.
-    #[error("the container's output was not taken for too long")]
+    /// The client was detached for reading too slowly.
+    #[error("detached because the client did not read the container's output in time")]
     LetGo,
-    /// The node lacks descriptors.
-    #[error("cannot make a pipe")]
+    /// The node is out of file descriptors.
+    #[error("cannot create a pipe")]
     Pipe(#[from] io::Error),
-    /// The shim did not do it.
+    /// The shim request failed.
     #[error("{0}")]
     Shim(String),
 }
@@ -114,15 +109,14 @@ pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 /// A process in a container and the client's ends of its streams. Dropping [`ExecSession::exit`] kills what was run by
 /// exec, and ends an attachment.
 pub struct ExecSession {
-    /// Its standard input, if asked for.
+    /// Standard input, if requested.
     pub stdin: Option<Input>,
-    /// Its standard output or terminal, if asked for.
+    /// Standard output or the terminal, if requested.
     pub stdout: Option<Output>,
-    /// Its standard error, if asked for.
+    /// Standard error, if requested.
     pub stderr: Option<Output>,
-    /// Changes the size of its terminal.
     pub resizer: Option<Resizer>,
-    /// Its end. An attachment ends with its container, and then says 0.
+    /// Resolves on exit. For attach, resolves with code 0 when the container exits.
     pub exit: BoxFuture<'static, Result<ExecExit, StreamError>>,
 }
 
@@ -137,7 +131,7 @@ enum Resize {
 }
 
 impl Resizer {
-    /// Sets the size; a terminal that is gone needs none.
+    /// Sets the terminal size. Does nothing if the terminal is closed.
     pub async fn resize(&self, size: TerminalSize) {
         match &self.0 {
             Resize::Master(master) => {
@@ -179,7 +173,7 @@ pub(crate) async fn exec(
     })
 }
 
-/// Joins the standard streams of a container's first process.
+/// Attaches to the stdio of a container's first process.
 pub(crate) async fn attach(
     shim: &Shim,
     id: &str,
@@ -225,10 +219,10 @@ async fn exec_on_terminal(
     })
 }
 
-/// A descriptor that the runtime watches.
+/// Registers a descriptor with the async runtime.
 #[expect(
     deprecated,
-    reason = "its successor is unsafe for the sake of types that may close their descriptor early; this one owns it"
+    reason = "the replacement is unsafe because some types close their descriptor early; OwnedFd does not"
 )]
 fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
@@ -282,7 +276,7 @@ impl AsyncRead for Terminal {
                     buffer.advance(count);
                     return Poll::Ready(Ok(()));
                 }
-                // The other side is closed by the last process that had it.
+                // EIO means that the last process closed the other side of the terminal.
                 Ok(Err(error))
                     if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) =>
                 {
@@ -314,7 +308,7 @@ impl AsyncWrite for Terminal {
         Poll::Ready(Ok(()))
     }
 
-    /// The end of a terminal's input is a character, which a client types.
+    /// Does nothing: on a terminal, the client signals EOF by typing a character.
     fn poll_shutdown(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,4 +1,4 @@
-//! The last words of a container: its termination message.
+//! Container termination messages (`terminationMessagePath` and `terminationMessagePolicy`).
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -8,14 +8,14 @@ use podium_types::k8s::api::core::v1::Container;
 
 use crate::logs::entry;
 
-/// The most of a message that a status carries, as in kubelet.
+/// Maximum message size in a status, as in the kubelet.
 const MESSAGE_BYTES_MAX: u64 = 4096;
 
-/// The most of a log that stands in for a message, as in kubelet: 80 lines or 2 KiB.
+/// Maximum log tail used as a fallback message, as in the kubelet: 80 lines or 2 KiB.
 const LOG_BYTES_MAX: usize = 2048;
 const LOG_LINES_MAX: usize = 80;
 
-/// Reads the message that an instance left, or by the container's policy the end of its log.
+/// Reads an instance's termination message, or the log tail if the container's policy allows.
 pub(crate) fn message(
     container: &Container,
     file: &Path,
@@ -38,7 +38,7 @@ fn start_of(file: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The text of the log's last lines. Reading eight times the limit leaves room for what each entry begins with.
+/// Returns the text of the log's last lines. Reads eight times the limit to allow for the entry prefixes.
 fn end_of_log(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let length = file.metadata().ok()?.len();
@@ -67,7 +67,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn message_comes_from_the_file_and_from_the_log_only_on_failure() {
+    fn termination_message_falls_back_to_log_only_on_failure() {
         let dir = tempfile::tempdir().expect("a folder");
         let (file, log) = (dir.path().join("message"), dir.path().join("0.log"));
         fs::write(&log, "2026-11-21T10:00:00.0Z stdout F one\n2026-11-21T10:00:00.1Z stderr P two\n2026-11-21T10:00:00.2Z stderr F !\n")

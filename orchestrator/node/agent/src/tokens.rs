@@ -1,14 +1,14 @@
-//! Tokens of pods: fetched when a volume wants one, kept in memory, and replaced long before they end.
+//! ServiceAccount token cache (the kubelet's token manager). Fetches a token when a projected volume needs it, and refreshes it well before
+//! expiry.
 //!
 //! ```text
-//!   volumes::projected ── get ──► Tokens ── only if it is old ──► TokenSource, the API
+//!   volumes::projected ── get ──► Tokens ── only if stale ──► TokenSource (API)
 //!           ▲                        │
-//!           └──── refresh ◄── watch ─┘ four fifths of a token's life are over
+//!           └──── refresh ◄── watch ─┘ 80% of the lifetime has passed
 //! ```
 //!
-//! How long a token is to count is measured from when it came ([`Deadline`]), whatever date the machine's clock shows.
-//! One whose key was dropped is old at once. While the API gives no other, a
-//! pod keeps the token that it has, also the one that an earlier run of this program has fetched.
+//! The lifetime counts from receipt ([`Deadline`]), regardless of the machine's date. A token whose signing key was retired is stale
+//! immediately. While the API issues no replacement, a pod keeps its token, even one fetched before a process restart.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -25,24 +25,23 @@ use crate::host::Host;
 use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;
 
-/// Until a token that could not be replaced is tried again. A fifth of the shortest life is two minutes.
+/// Retry interval for a failed refresh. The last 20% of the shortest token lifetime is two minutes.
 const AGAIN: Duration = Duration::from_secs(20);
-/// A token is replaced after this time, however long it counts. Kubernetes' figure.
+/// Maximum token age before a refresh, regardless of lifetime, as in Kubernetes.
 const OLD: Duration = Duration::from_secs(24 * 3600);
 
-/// See the module.
 pub(crate) struct Tokens {
     source: Arc<dyn TokenSource>,
-    /// By the pod's uid.
+    /// Keyed by pod UID.
     held: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
     news: Notify,
 }
 
 struct CachedToken {
     text: String,
-    /// When it is to be replaced.
+    /// The refresh deadline.
     old_at: Deadline,
-    /// When its pod is told so again, if nothing came of it.
+    /// The time of the next retry if the refresh does not succeed.
     again_at: Option<Instant>,
 }
 
@@ -51,7 +50,7 @@ impl Tokens {
         Self { source, held: Mutex::default(), news: Notify::new() }
     }
 
-    /// A token for a pod; the one that it `has` if there is no other. Blocks.
+    /// Returns a token for a pod. Falls back to the pod's existing token if none can be fetched. Blocks.
     pub(crate) fn get(
         &self,
         pod: &PodRef,
@@ -72,14 +71,14 @@ impl Tokens {
             Err(error) => match known.or_else(has) {
                 None => return Err(error),
                 Some(text) => {
-                    tracing::warn!(%pod, %error, "the pod keeps its token, as there is no other");
+                    tracing::warn!(%pod, %error, "cannot refresh the ServiceAccount token; keeping the current one");
                     (PodToken { text, life: Duration::ZERO }, false)
                 }
             },
         };
         let old_at = Deadline::now()
             .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(OLD));
-        // This node may not know yet of the key that has signed a new one.
+        // This node may not have seen the new token's signing key yet.
         let waits = !is_new || self.source.is_void(&text);
         let held = CachedToken {
             text: text.clone(),
@@ -91,12 +90,12 @@ impl Tokens {
         Ok(text)
     }
 
-    /// Forgets the tokens of a pod that is gone.
+    /// Drops the tokens of a removed pod.
     pub(crate) fn forget(&self, uid: &str) {
         self.held().remove(uid);
     }
 
-    /// The pods that have to be told now that a token of theirs is old.
+    /// The UIDs of pods with a token that is due for refresh.
     fn due(&self) -> Vec<String> {
         let (now, mut due) = (Instant::now(), Vec::new());
         for (uid, tokens) in self.held().iter_mut() {
@@ -123,17 +122,17 @@ impl Tokens {
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Has the volumes of pods brought up to date whose tokens are old, as long as there are `pods`.
+/// Refreshes the volumes of pods with stale tokens, until `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     loop {
         let latest = Instant::now().saturating_add(LOOK);
         let wake = host.tokens.next().map_or(latest, |next| next.min(latest));
-        // Whatever comes first: what is due is looked at in any case.
+        // Due tokens are checked after both a timeout and a notification.
         let _ =
             timeout(wake.saturating_duration_since(Instant::now()), host.tokens.news.notified())
                 .await;
@@ -156,7 +155,7 @@ mod tests {
     struct Api {
         count: AtomicUsize,
         is_down: AtomicBool,
-        /// The tokens before this one are void.
+        /// Tokens with a lower number are revoked.
         first: AtomicUsize,
     }
 
@@ -181,7 +180,7 @@ mod tests {
         }
     }
 
-    /// Time stands still in it until it is moved.
+    /// Gets a token. The test clock only advances explicitly.
     async fn get(tokens: &Arc<Tokens>, has: Option<&'static str>) -> Result<String, TokenError> {
         let tokens = Arc::clone(tokens);
         let work = move || {
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_is_replaced_when_a_fifth_of_its_life_is_left() {
+    async fn token_is_refreshed_at_80_percent_of_lifetime() {
         let api = Arc::new(Api::default());
         let tokens = Arc::new(Tokens::new(api.clone()));
         assert_eq!(get(&tokens, None).await.expect("a token"), "0");
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_whose_key_was_dropped_is_replaced_before_its_time() {
+    async fn token_is_refreshed_early_when_its_key_is_retired() {
         let api = Arc::new(Api::default());
         let tokens = Arc::new(Tokens::new(api.clone()));
         assert_eq!(get(&tokens, None).await.expect("a token"), "0");
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_keeps_the_token_of_an_earlier_run_while_there_is_no_other() {
+    async fn existing_token_is_kept_while_api_is_unavailable() {
         let api = Arc::new(Api { is_down: AtomicBool::new(true), ..Api::default() });
         let tokens = Arc::new(Tokens::new(api.clone()));
         assert!(get(&tokens, None).await.is_err());

@@ -1,7 +1,7 @@
-//! Which of the node's user and group ids a pod with a user namespace gets.
+//! Host UID and GID range allocation for pods with user namespaces (`hostUsers: false`).
 //!
-//! The shims' configurations are the only record: one is written before its pod has a process, and removed after the last is dead.
-//! No volume holds these ids, so a pod may get others with its next shim.
+//! The shim configurations are the only record of allocations. Each is written before the pod's first process starts and removed after the
+//! last exits. Volumes never store these IDs, so a pod's next shim may get a different range.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,11 +12,11 @@ use podium_shim_protocol::{POD_IDS, PodConfig, paths, record};
 
 use crate::sandbox::describe;
 
-/// Above the ids that manifests give to pods without a user namespace, which go up to a good billion, and below what programs take for
-/// a negative number: room for 4,096 pods.
+/// Host IDs for 4,096 pods. The range is above the IDs that manifests use without user namespaces (up to just over one billion), and below
+/// those that programs read as negative.
 const IDS: std::ops::Range<u32> = 0x7000_0000..0x8000_0000;
 
-/// Writes the configuration of a pod's shim, with ids that no other in `run_dir` has. Blocks.
+/// Writes a shim configuration with an ID range that no other pod in `run_dir` uses. Blocks.
 pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), String> {
     static CHOOSING: Mutex<()> = Mutex::new(());
     let _alone = CHOOSING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -27,7 +27,7 @@ pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), St
         taken.extend(other.and_then(|other| other.first_host_id));
     }
     let free = IDS.step_by(POD_IDS as usize).find(|first| !taken.contains(first));
-    let first_host_id = Some(free.ok_or("the node has no user ids left")?);
+    let first_host_id = Some(free.ok_or("the node has no free ID range for a user namespace")?);
     let path = paths::pod_config(&run_dir.join(&config.uid));
     record::write(&path, &PodConfig { first_host_id, ..config }).map_err(|error| describe(&error))
 }
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_one_pods_until_it_is_gone() {
+    fn id_range_is_exclusive_until_the_pod_is_removed() {
         let run = tempfile::tempdir().unwrap();
         let give = |uid: &str| {
             let dir = run.path().join(uid);

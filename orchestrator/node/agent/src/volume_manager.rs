@@ -1,23 +1,23 @@
-//! Volumes that are not a pod's own: those of claims, of CSI drivers, and of NFS servers.
+//! Volume manager for PVC, CSI and NFS volumes (the counterpart of the kubelet's volume manager).
 //!
 //! ```text
-//!   pod ── provide, release ──▶ Claims ── one task for each volume ──▶ keeper ── a thread for each call ──▶ VolumeDriver
+//!   pod ── provide, release ──▶ VolumeManager ── task per volume ──▶ reconciler ── thread per call ──▶ VolumeDriver
 //!                                 ▲                                      │
-//!   claims, volumes, drivers ── notice                                   └──▶ the record; Node.status.volumesInUse
+//!   PVC, PV and driver changes ───┘                                      └──▶ on-disk record; Node.status.volumesInUse
 //! ```
 //!
-//! A pod only says what it wants, and waits for a while. What comes next for a volume is decided in [`state`] and done by its
-//! [`reconciler`], which goes on whether or not anybody waits. Deliberately elsewhere: which node may open a volume, and making,
-//! attaching and deleting it (the controllers, and the driver's own).
+//! A pod only registers its desired volumes and waits for a limited time. [`state`] selects each volume's next step, and its [`reconciler`]
+//! executes it whether or not a pod is waiting. The controllers and the driver's own controller decide which node may open a volume, and
+//! provision, attach and delete it.
 //!
 //! # Invariants
 //!
-//! - A volume is staged only after a Node has been read that lists it both as in use and as attached. It stays listed as in use until
-//!   it is unstaged.
-//! - Nothing is listed, staged or published that is not on [`record`] before.
-//! - A driver that does not answer holds one thread and the pods of that volume: no thread of the runtime, and no shutdown.
-//! - A pod that runs keeps its volumes across a restart of this program without a word from the API or a driver.
-//! - Without such volumes and drivers there is one idle task, which waits for a driver's socket.
+//! - A volume is staged only after reading a Node that lists it as both in use and attached. It stays listed as in use until it is
+//!   unstaged.
+//! - A volume is written to its [`record`] before it is listed, staged or published.
+//! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread or shutdown.
+//! - A running pod keeps its volumes across a process restart without contacting the API or a driver.
+//! - Without such volumes or drivers, there is only one idle task, which waits for driver sockets.
 
 pub(crate) mod bind_mount;
 mod csi;
@@ -58,10 +58,10 @@ pub(crate) use state::BlockReason;
 use state::{Step, VolumeState};
 pub use storage_api::{StorageApi, StorageError};
 
-/// How long a pod waits for what is under way before it says so. Its other commands wait as long.
+/// Time that a pod waits for a pending volume operation before reporting it. The pod's other commands are blocked meanwhile.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Whether a pod's volume is one of these.
+/// Whether the volume manager handles this pod volume.
 pub(crate) fn serves(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
@@ -69,18 +69,17 @@ pub(crate) fn serves(volume: &Volume) -> bool {
         || volume.nfs.is_some()
 }
 
-/// See the module.
 pub(crate) struct VolumeManager {
     node: String,
-    /// What drivers know as kubelet's folder.
+    /// The kubelet root directory that drivers expect.
     root: PathBuf,
     records: Records,
     env: AgentEnv,
     plugins: csi::Registry,
     table: Mutex<Table>,
-    /// Turns whenever a volume has come further; true once the node goes down.
+    /// Signalled whenever a volume makes progress. True once the node is shutting down.
     progress: watch::Sender<bool>,
-    /// Takes the uids of pods that are to ask again.
+    /// Channel for the UIDs of pods that should retry.
     nudges: mpsc::UnboundedSender<String>,
     runtime: Handle,
 }
@@ -88,14 +87,14 @@ pub(crate) struct VolumeManager {
 #[derive(Default)]
 struct Table {
     volumes: BTreeMap<VolumeId, Entry>,
-    /// By uid, the objects that a pod has looked at without finding its volumes.
+    /// By pod UID, the objects that were read during a failed volume lookup.
     seekers: BTreeMap<String, BTreeSet<ObjectKey>>,
 }
 
-/// A volume that has a keeper.
+/// A volume with a running reconciler.
 struct Entry {
     standing: VolumeState,
-    /// The objects that its keeper has looked at.
+    /// The objects that the reconciler has read.
     looked_at: BTreeSet<ObjectKey>,
     wake: Arc<Notify>,
     gauge: Arc<usage::UsageCache>,
@@ -120,7 +119,7 @@ impl VolumeManager {
         })
     }
 
-    /// Makes the folders that drivers expect, and lets them register from now on.
+    /// Creates the directories that CSI drivers expect and starts accepting registrations.
     pub(crate) fn open(self: &Arc<Self>) -> io::Result<()> {
         for folder in [csi::SOCKETS, "plugins", "pods"] {
             std::fs::create_dir_all(self.root.join(folder))?;
@@ -128,9 +127,9 @@ impl VolumeManager {
         csi::watch(self)
     }
 
-    /// Goes on with what is on record. Pods that are not `known` will never ask, and lose what they have.
+    /// Resumes from the on-disk records, and releases the volumes of pods that are not `known`.
     pub(crate) fn take_over(self: &Arc<Self>, known: impl Fn(&str) -> bool) {
-        // Locked first, so that no volume is fenced between the reading of its record and its entry.
+        // Lock first, so that no volume is fenced between reading its record and creating its entry.
         let mut table = self.table();
         for (record, done) in self.records.scan() {
             let strangers: Vec<String> =
@@ -140,7 +139,7 @@ impl VolumeManager {
         }
     }
 
-    /// Asks for all such volumes of a pod, and waits a while for them. To be repeated after an error.
+    /// Requests all managed volumes of a pod and waits for them with a timeout. The caller retries on error.
     pub(crate) async fn provide(
         self: &Arc<Self>,
         pod: &Pod,
@@ -168,7 +167,7 @@ impl VolumeManager {
         Ok(self.table().volumes.values().flat_map(|it| published(&it.standing, uid)).collect())
     }
 
-    /// Takes all such volumes from a pod whose processes are dead, and waits a while for that. To be repeated after an error.
+    /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries on error.
     pub(crate) async fn release(&self, uid: &str) -> Result<(), String> {
         {
             let mut table = self.table();
@@ -181,7 +180,7 @@ impl VolumeManager {
         self.wait(&Step::Unpublish(uid.to_owned())).await.map_err(BlockReason::into_message)
     }
 
-    /// An object is new, changed or gone: whoever has looked at it looks again.
+    /// Handles an object change by waking the reconcilers and pods that have read the object.
     pub(crate) fn notice(&self, key: &ObjectKey) {
         let mut table = self.table();
         for entry in table.volumes.values_mut().filter(|it| it.looked_at.contains(key)) {
@@ -193,12 +192,12 @@ impl VolumeManager {
         }
     }
 
-    /// The node goes down: no pod waits any more.
+    /// Cancels all pods' waits for node shutdown.
     pub(crate) fn stop(&self) {
         self.progress.send_replace(true);
     }
 
-    /// Which volume a pod means by one of its own: the one that it has, or the one that its objects say.
+    /// Resolves a pod volume to the volume that the pod already holds, or otherwise through the API objects.
     fn locate(&self, asker: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
         let (uid, name) = (&asker.pod.uid, source::name_of(volume));
         let has = |record: &&Record| {
@@ -209,7 +208,7 @@ impl VolumeManager {
             return Ok(record);
         }
         let get = |key: &ObjectKey| {
-            // Noted first, so that no change falls between the two.
+            // Register before reading, so that no change is missed.
             self.table().seekers.entry(uid.clone()).or_default().insert(key.clone());
             self.env.storage.view(key)
         };
@@ -219,7 +218,7 @@ impl VolumeManager {
         Ok(found.record(&self.root))
     }
 
-    /// The entry of a volume; one that has none gets it, and a keeper.
+    /// Returns a volume's entry. Creates the entry and its reconciler if needed.
     fn entry<'a>(
         self: &Arc<Self>,
         table: &'a mut Table,
@@ -241,7 +240,7 @@ impl VolumeManager {
         })
     }
 
-    /// Waits until no volume needs this step any more, one has failed at it, or patience is over.
+    /// Waits until no volume needs this step, the step fails, or the timeout expires.
     async fn wait(&self, step: &Step) -> Result<(), BlockReason> {
         let obstacles = || -> Vec<BlockReason> {
             self.table().volumes.values().filter_map(|it| it.standing.obstacle(step)).collect()
@@ -258,7 +257,7 @@ impl VolumeManager {
         }
     }
 
-    /// The driver of this name, if it is part of the node or has registered.
+    /// Looks up a built-in or registered driver by name.
     fn driver(&self, name: &str) -> Option<Arc<dyn VolumeDriver>> {
         let registered = || self.plugins.find(name).map(|it| it as Arc<dyn VolumeDriver>);
         self.built_in(name).or_else(registered)
@@ -272,17 +271,17 @@ impl VolumeManager {
     }
 
     fn nudge(&self, uid: &str) {
-        // Who listens ends with the program.
+        // The receiver is only dropped when the process exits.
         let _ended = self.nudges.send(uid.to_owned());
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A volume under each of the names that a pod has for it.
+/// The published volume under each name that the pod's spec uses for it.
 fn published(standing: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
     let (Some(asker), Some(user)) = (standing.wanted.get(uid), standing.record.users.get(uid))
     else {

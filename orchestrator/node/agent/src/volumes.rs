@@ -1,12 +1,11 @@
-//! The volumes that are a pod's own (the others: [`crate::volume_manager`]): each is made, shown to its pod and taken down by the driver of its kind.
+//! Pod-local volumes (the kubelet's in-tree volume plugins), with one driver per volume type. See [`crate::volume_manager`] for PVC, CSI
+//! and NFS volumes.
 //!
-//! What a volume holds of this node is on record on disk ([`record`]) before it is so. Volumes are taken down from that
-//! record alone, so a pod that the API has forgotten, or a restart of this program at any moment, leaves nothing
-//! behind. What is mounted below a pod's folders and not on record is somebody else's, and stays ([`crate::remove_dir`]).
+//! A volume's resources are recorded on disk ([`record`]) before they are created. Teardown uses only that record, so neither a deleted Pod
+//! nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in place ([`crate::remove_dir`]).
 //!
-//! emptyDir lies on the node's disk or is a tmpfs; ConfigMaps and the downward API are files on disk, Secrets and
-//! projections (which may hold secrets) are files below the run folder, which is a tmpfs. What this node does not
-//! implement is refused by name.
+//! emptyDir is on the node's disk or a tmpfs. ConfigMap and downward API files are on disk. Secret and projected volumes, which may hold
+//! secrets, are under the tmpfs runtime directory. Unsupported types are rejected with an error that names the type.
 
 mod atomic_writer;
 mod config_map;
@@ -43,30 +42,27 @@ use record::VolumeRecords;
 
 pub(crate) use driver::PublishedVolume;
 
-/// Why a volume could not be made or taken down.
+/// A failed volume setup or teardown.
 #[derive(Debug, Error)]
 pub(crate) enum VolumeError {
-    /// It refers to something that is not there.
+    /// The volume references something that does not exist.
     #[error("{0}")]
     Missing(String),
-    /// This node has no such kind of volume.
+    /// The volume type is not supported.
     #[error("volumes of type {0} are not supported")]
     Unsupported(String),
-    /// What the spec says of it cannot be.
+    /// The volume spec is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To what.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// Something is left of it.
+    /// The volume could not be removed completely.
     #[error(transparent)]
     Removal(#[from] RemovalError),
 }
@@ -76,10 +72,10 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Volume
     move |source| VolumeError::Io { action, path, source }
 }
 
-/// Where a pod's volumes are.
+/// The directories of a pod's volumes.
 #[derive(Debug, Clone)]
 pub(crate) struct VolumeDirs {
-    /// The pod's folder that outlives the boot, with the record: `<state>/<uid>`.
+    /// The persistent pod directory, which holds the record: `<state>/<uid>`.
     pub(crate) pod: PathBuf,
     /// On disk: `<state>/<uid>/volumes`.
     pub(crate) disk: PathBuf,
@@ -95,10 +91,10 @@ impl VolumeDirs {
     }
 }
 
-/// Volumes by name, as containers get them.
+/// Published volumes, keyed by name.
 pub(crate) type PublishedVolumes = BTreeMap<String, PublishedVolume>;
 
-/// The kinds of volumes that this node has.
+/// The drivers for pod-local volumes.
 pub(crate) struct Volumes {
     drivers: Vec<Box<dyn Driver>>,
 }
@@ -125,7 +121,7 @@ impl Volumes {
         Self { drivers }
     }
 
-    /// Makes all volumes of a pod and shows them to it; the error names the volume as kubelet's event does.
+    /// Prepares and publishes a pod's local volumes. Errors use the format of the kubelet's Event.
     pub(crate) fn set_up(
         &self,
         pod: &Pod,
@@ -155,7 +151,7 @@ impl Volumes {
         Ok(published)
     }
 
-    /// Brings what a running pod sees up to date. Goes on past a volume that cannot be, and returns the first error.
+    /// Refreshes a running pod's volumes. Continues after a failure and returns the first error.
     pub(crate) fn refresh(
         &self,
         pod: &Pod,
@@ -175,7 +171,7 @@ impl Volumes {
         result
     }
 
-    /// Takes down everything that is on record, and removes the pod's folders of volumes. To be repeated after an error.
+    /// Tears down all recorded volumes and removes the pod's volume directories. The caller retries on error.
     pub(crate) fn take_down(&self, folders: &VolumeDirs) -> Result<(), VolumeError> {
         let mut records = VolumeRecords::open(&folders.pod);
         let mut result = Ok(());
@@ -200,7 +196,7 @@ impl Volumes {
             .ok_or_else(|| VolumeError::Unsupported(type_of(volume).to_owned()))
     }
 
-    /// The driver that is on record; an older version of this program may not have it.
+    /// Looks up a recorded driver, which may not exist after a downgrade.
     fn driver_named(&self, name: &str) -> Result<&dyn Driver, VolumeError> {
         let driver = self.drivers.iter().find(|driver| driver.name() == name);
         driver.map(AsRef::as_ref).ok_or_else(|| VolumeError::Unsupported(name.to_owned()))
@@ -212,7 +208,7 @@ fn volumes_of(pod: &Pod) -> impl Iterator<Item = &Volume> {
     all.filter(|volume| !crate::volume_manager::serves(volume))
 }
 
-/// The name of a source that no driver serves, for refusing it.
+/// The name of an unsupported volume type, for the error message.
 fn type_of(volume: &Volume) -> &'static str {
     let kinds = [(volume.iscsi.is_some(), "iscsi"), (volume.fc.is_some(), "fc")];
     kinds.into_iter().find(|(present, _)| *present).map_or("of an unknown plugin", |(_, name)| name)

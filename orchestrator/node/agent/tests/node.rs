@@ -1,4 +1,4 @@
-//! The agent as a whole: against shims that speak the real protocol over real sockets, and an API that only remembers.
+//! Agent integration tests, using an in-memory API and fake shims that speak the real protocol over real sockets.
 
 #[path = "node/certificates.rs"]
 mod certificates;

@@ -1,11 +1,11 @@
-//! Small files that must survive a power cut: written whole, or not at all.
+//! Atomic, durable replacement of small files that must survive a power failure.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces `path` by `bytes`, readable by root alone. When it returns, the new contents are on the disk.
+/// Atomically replaces `path` with `bytes`, readable only by root. The data is on disk when this returns.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let temporary = path.with_extension("new");
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_and_left_to_root_alone() {
+    fn file_is_replaced_atomically_and_readable_only_by_root() {
         use std::os::unix::fs::PermissionsExt as _;
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("member");

@@ -6,14 +6,14 @@ use podium_types::event_record::ExistingEvent;
 use podium_types::kind::resources;
 use podium_types::{EventRecord, ObjectKey, Regarding, Severity, object};
 
-/// A notice about a node.
+/// Builds an Event about a Node.
 pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String) -> EventRecord {
     EventRecord {
         regarding: Regarding {
             key: ObjectKey::new(resources::NODES, "", name),
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
-            // Of a node, events carry the name in place of the uid: that is where kubectl looks for them.
+            // Node Events use the name as the UID, because kubectl searches for them that way.
             uid: name.to_owned(),
             resource_version: String::new(),
             field_path: String::new(),
@@ -26,10 +26,10 @@ pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String
     }
 }
 
-/// Writes one event, or counts up the one that says the same. One that is refused is lost, as events may be.
+/// Creates an Event or increments the count of an identical one. Best effort: a rejected Event is dropped.
 pub async fn record(client: &SharedClient, clock: &dyn Clock, notice: &EventRecord) {
     if let Err(refusal) = write(client, notice, clock).await {
-        tracing::debug!(reason = %notice.reason, %refusal, "an event is not recorded");
+        tracing::debug!(reason = %notice.reason, %refusal, "cannot record Event");
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use podium_tls::{Proxy, TrustStore};
 
-/// For a connection, and between two parts of an answer.
+/// Connect timeout and read timeout.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Trusts the public CAs and the PEM bundle from `machine.certificates`.
@@ -24,7 +24,7 @@ pub fn client_with_proxy(trust: TrustStore, proxy: &Proxy) -> anyhow::Result<req
     Ok(client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build()?)
 }
 
-/// The body of an answer, of at most so many bytes; none if the server says that there is nothing.
+/// Fetches a response body up to a size limit. Returns `None` on HTTP 404.
 pub async fn body(
     request: reqwest::RequestBuilder,
     most: usize,
@@ -36,7 +36,7 @@ pub async fn body(
     let mut answer = answer.error_for_status().map_err(reqwest::Error::without_url)?;
     let mut body = Vec::new();
     while let Some(part) = answer.chunk().await? {
-        ensure!(body.len() + part.len() <= most, "the answer has more than {most} bytes");
+        ensure!(body.len() + part.len() <= most, "the response has more than {most} bytes");
         body.extend_from_slice(&part);
     }
     Ok(Some(body))

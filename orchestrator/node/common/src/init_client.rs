@@ -1,4 +1,4 @@
-//! PID 1, as the node talks to it: config and addresses at the start, reports of readiness, and word when the machine ends.
+//! Client for init (PID 1): machine config, addresses, readiness reports and shutdown notification.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,26 +11,26 @@ use podium_init::protocol::{
 };
 use tokio::sync::watch;
 
-/// What PID 1 tells while the node runs.
+/// State updates from PID 1.
 #[derive(Clone, Debug)]
 pub struct InitEvents {
-    /// The machine's addresses, those of IPv4 first.
+    /// The machine's addresses, IPv4 first.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Where names outside the cluster are asked.
+    /// The upstream DNS servers.
     pub nameservers: watch::Receiver<Vec<IpAddr>>,
-    /// Set when the machine ends: how long pods may take.
+    /// Set to the pods' grace period when the machine shuts down.
     pub ending: watch::Receiver<Option<Duration>>,
-    /// The machine's slots, as PID 1 knows them.
+    /// The status of the machine's boot slots.
     pub slots: watch::Receiver<SlotsStatus>,
-    /// Whether the config stays: it is not on trial.
+    /// Whether the machine config is committed, as opposed to on trial.
     pub config_stays: watch::Receiver<bool>,
-    /// What became of configs that are not in force.
+    /// The status of configs that are not active.
     pub config: watch::Receiver<ConfigStatus>,
-    /// Of the link that has the first address.
+    /// The MTU of the interface with the first address.
     pub mtu_bytes: watch::Receiver<u32>,
 }
 
-/// Asks PID 1 for its config and status, once.
+/// Fetches the machine config and status from PID 1.
 pub async fn introduce() -> anyhow::Result<(MachineConfig, Status)> {
     blocking(|| {
         let mut client = Client::connect(SOCKET)?;
@@ -43,10 +43,10 @@ pub async fn introduce() -> anyhow::Result<(MachineConfig, Status)> {
         Ok((config, status))
     })
     .await
-    .context("ask PID 1")
+    .context("cannot query PID 1")
 }
 
-/// Listens to PID 1 from now on. The thread ends with the process.
+/// Subscribes to PID 1 events on a thread that runs until the process exits.
 pub fn listen() -> anyhow::Result<InitEvents> {
     let mut events = Client::connect(SOCKET)?.subscribe()?;
     let (addresses_tx, addresses) = watch::channel(Vec::new());
@@ -68,7 +68,7 @@ pub fn listen() -> anyhow::Result<InitEvents> {
                     nameservers_tx.send_if_modified(|known| replace(known, network.nameservers));
                 }
                 Ok(Event::ShuttingDown { grace, reason, .. }) => {
-                    tracing::info!(%reason, "the machine ends");
+                    tracing::info!(%reason, "the machine is shutting down");
                     ending_tx.send_replace(Some(grace));
                 }
                 Ok(Event::Slots(status)) => {
@@ -80,8 +80,8 @@ pub fn listen() -> anyhow::Result<InitEvents> {
                 }
                 Ok(Event::ClockSet(_)) => {}
                 Err(error) => {
-                    // PID 1 never dies before the machine does; there is nothing that the node could do about it.
-                    tracing::error!(%error, "PID 1 is not heard any more");
+                    // PID 1 runs as long as the machine does, and the node cannot recover from its loss.
+                    tracing::error!(%error, "lost the connection to PID 1");
                     return;
                 }
             }
@@ -90,7 +90,7 @@ pub fn listen() -> anyhow::Result<InitEvents> {
     Ok(InitEvents { addresses, nameservers, ending, slots, config_stays, config, mtu_bytes })
 }
 
-/// Tells PID 1, and so the console, how the node is.
+/// Reports the node's status to PID 1, which shows it on the console.
 pub async fn report(report: NodeReport) {
     let told = blocking(move || Ok(Client::connect(SOCKET)?.report(report)?)).await;
     if let Err(error) = told {
@@ -98,13 +98,13 @@ pub async fn report(report: NodeReport) {
     }
 }
 
-/// Has the machine boot the version in its other slot, once the pods have ended.
+/// Reboots into the version in the other boot slot after the pods have terminated.
 pub async fn boot_slot(version: OsVersion, grace: Duration) -> anyhow::Result<()> {
     let request = Request::BootSlot { version, grace };
     blocking(move || Ok(Client::connect(SOCKET)?.call(&request).map(drop)?)).await
 }
 
-/// Asks PID 1 for anything. The error is its reason, in its own words.
+/// Sends a request to PID 1. A rejection is returned with PID 1's message unchanged.
 pub async fn ask<T: Send + 'static>(
     question: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
 ) -> anyhow::Result<T> {

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsStream;
 
-/// Opens a session with a machine of the cluster; the error says why there is none.
+/// Opens a session with a machine in the cluster.
 pub async fn open(
     peers: &Peers,
     machines: &watch::Receiver<MachineDirectory>,
@@ -14,6 +14,6 @@ pub async fn open(
     protocol: Protocol,
 ) -> Result<TlsStream<TcpStream>, String> {
     let key = machines.borrow().get(machine).map(|entry| entry.key.clone());
-    let key = key.ok_or("it is no machine of this cluster")?;
+    let key = key.ok_or("the machine is not a member of this cluster")?;
     Ok(peers.open(&key, protocol).await?.stream)
 }

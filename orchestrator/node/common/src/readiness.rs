@@ -5,7 +5,7 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-/// Whether the node of this name is Ready, in the leader's eyes.
+/// Whether the leader has marked the named Node as Ready.
 pub fn is_ready(view: &View, name: &str) -> bool {
     let key = ObjectKey::new(resources::NODES, "", name).storage_key();
     let node = view.get(&key).map(|record| serde_json::from_slice::<Value>(&record.value));

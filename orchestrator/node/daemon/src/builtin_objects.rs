@@ -1,22 +1,24 @@
-//! Whoever begins to lead makes what comes with its image ([`podium_api::builtin_objects`]), beside its term: the cluster serves without it.
+//! Creation of the built-in objects ([`podium_api::builtin_objects`]) by each new leader. Runs in the background, because the cluster can
+//! serve without them.
 
 use std::time::Duration;
 
 use podium_api::{Pipeline, Status};
 use tokio::sync::Mutex;
 
-/// After what could not be made; twice as long each time.
+/// Initial and maximum exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// One at a time: the manifests of a new cluster ask too, and its first boot is not to check every schema twice.
+/// Ensures that the built-in objects exist. Calls are serialized, because the bootstrap manifests also call this and the first boot should
+/// not validate every schema twice.
 pub(crate) async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
     podium_api::builtin_objects::ensure(pipeline).await
 }
 
-/// Never returns.
+/// Creates the built-in objects whenever this member becomes the leader.
 pub(crate) async fn run(pipeline: Pipeline) -> ! {
     let mut wait = RETRY_MIN;
     loop {
@@ -24,7 +26,7 @@ pub(crate) async fn run(pipeline: Pipeline) -> ! {
         if standing.leads
             && let Err(status) = ensure(&pipeline).await
         {
-            tracing::warn!("a kind that comes with the image is missing: {}", status.message);
+            tracing::warn!("cannot install a built-in resource type: {}", status.message);
             tokio::time::sleep(wait).await;
             wait = wait.saturating_mul(2).min(RETRY_MAX);
             continue;

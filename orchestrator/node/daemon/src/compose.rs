@@ -1,4 +1,4 @@
-//! Putting a node together, in the order in which its parts need each other.
+//! Node daemon startup: constructs and starts the components in dependency order.
 
 mod backup;
 mod cidrs;
@@ -83,20 +83,20 @@ use console_status::ReportedState;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
-/// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
+/// Warning interval while waiting for an address. DHCP takes seconds under emulation, and startup continues whenever a cable is plugged in.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
-/// Between the end of the pods and the end of this process.
+/// Time reserved between pod termination and process exit.
 const CLOSING: Duration = Duration::from_secs(1);
 
-/// What the parts share.
+/// State shared by the node's components.
 struct NodeContext {
     config: MachineConfig,
     machine_status: MachineStatus,
     machine: InitEvents,
     name: String,
-    /// What this machine has of the cluster's state.
+    /// This machine's view of the cluster state.
     state: Arc<dyn StoreHandle>,
-    /// The same on a worker.
+    /// On a worker, the watch cache that backs `state`.
     mirror: Option<WatchCache>,
     client: SharedClient,
     clock: Arc<dyn Clock>,
@@ -106,7 +106,7 @@ struct NodeContext {
     published: watch::Receiver<podium_pki::ca::PublishedKeys>,
     directory: watch::Receiver<MachineDirectory>,
     cut_off: watch::Sender<Option<String>>,
-    /// Once the heart beats, and since when.
+    /// The heartbeat table and its start time. Set when heartbeats start.
     board: Arc<std::sync::OnceLock<(Arc<HeartbeatTable>, tokio::time::Instant)>>,
     checkup: Arc<HealthCheck>,
     dataplane: SharedDataplane,
@@ -114,20 +114,20 @@ struct NodeContext {
     ranges: Ranges,
     families: watch::Receiver<ClusterCidrs>,
     overlay: OverlayMode,
-    /// What the name server has seen: counts, and who is silent.
+    /// DNS server counters and unresponsive upstreams.
     dns: Arc<podium_dns::DnsStats>,
-    /// Between the API and the shipper.
+    /// Trace spans passed from the API server to the exporter.
     spans: Arc<podium_telemetry::spans::Spans>,
 }
 
-/// Runs the node until the machine ends, or the store does: without it nothing here does its work, and a new process may have a
-/// store again. Pods are left as they are.
+/// Runs the node until the machine shuts down or the store fails. Nothing works without the store, and a restart may recover it. Pods keep
+/// running.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     podium_node_storage::thaw();
     rustls::crypto::ring::default_provider()
         .install_default()
-        .map_err(|_| anyhow::anyhow!("TLS is set up twice"))?;
+        .map_err(|_| anyhow::anyhow!("the TLS crypto provider is already installed"))?;
     let (config, status) = init_client::introduce().await?;
     let machine = init_client::listen()?;
     let said =
@@ -144,15 +144,15 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let (anew, mut begins_anew) = watch::channel(None);
     tokio::select! {
         ended = enter(config, machine, opened, said, (started, anew)) => ended,
-        reason = failure => bail!("the store has stopped, and the node with it: {reason}"),
+        reason = failure => bail!("the store has stopped, so the node is exiting: {reason}"),
         Ok(why) = begins_anew.wait_for(Option::is_some) => {
-            tracing::info!("{}; the node begins anew, and its pods go on", (*why).unwrap_or_default());
+            tracing::info!("{}; restarting the node process, pods keep running", (*why).unwrap_or_default());
             Ok(())
         }
     }
 }
 
-/// Takes this machine's place in its cluster, and runs what it is there for.
+/// Joins the cluster and runs the components for this machine's role.
 async fn enter(
     config: MachineConfig,
     mut machine: InitEvents,
@@ -162,7 +162,7 @@ async fn enter(
 ) -> anyhow::Result<()> {
     let ReportedState { name: named, no_place, trouble, cut_off, registered, checkup } = said;
     wait_for_address(&mut machine).await;
-    // With an address comes what DHCP calls the machine.
+    // Query again, because DHCP supplies the hostname with the address.
     let (_, machine_status) = init_client::introduce().await?;
     let configured = config.machine.hostname.as_deref();
     let name =
@@ -182,7 +182,7 @@ async fn enter(
     let cluster = unless_ending(&machine, opened.meet(meeting)).await?;
     let Some(cluster) = cluster else { return Ok(()) };
     if cluster.joined.is_none() {
-        // Nobody else sets it.
+        // Only set here, so this cannot fail.
         let _ = checkup.store.set(Arc::clone(&cluster.store));
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
@@ -226,12 +226,12 @@ async fn enter(
     tracing::info!(
         milliseconds = started.elapsed().as_millis(),
         pods = %ranges.node_pods,
-        "this machine has its place in the cluster"
+        "this machine has joined the cluster"
     );
     parts.start(registered).await
 }
 
-/// Waits for `work`, or until the machine ends: then there is nothing.
+/// Waits for `work`. Returns `None` if the machine shuts down first.
 async fn unless_ending<T>(
     machine: &InitEvents,
     work: impl Future<Output = anyhow::Result<T>>,
@@ -293,7 +293,7 @@ impl NodeContext {
         let nameservers = self.machine.nameservers.clone();
         let place = (self.ranges.dns, self.ranges.cluster_pods);
         dns::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
-        // Nobody else sets it.
+        // Only set here, so this cannot fail.
         let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay));
         let _ = self.checkup.directory.set(self.directory.clone());
         self.start_netboot();
@@ -316,7 +316,7 @@ impl NodeContext {
             machine: Arc::clone(&machine),
             copies,
         };
-        // Nobody else sets it.
+        // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
         tokio::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
         tokio::spawn(self.registration(agent.clone(), &os).run(registered));
@@ -332,13 +332,13 @@ impl NodeContext {
         };
         let ended = self.machine.ending.wait_for(Option::is_some).await;
         let Some(grace) = ended.ok().and_then(|ended| *ended) else {
-            bail!("PID 1 is not heard any more");
+            bail!("lost the connection to PID 1");
         };
         let left = agent.shutdown(grace.saturating_sub(CLOSING)).await;
-        tracing::info!(left, "the pods have ended");
+        tracing::info!(left, "pod shutdown finished");
         handed_over.await;
         close.send_replace(true);
-        // What is not closed by then, the end of the process closes.
+        // Process exit closes any remaining connections.
         let _ = tokio::time::timeout(CLOSING, server).await;
         if let Some(voter) = &self.voter {
             hand_over(&voter.store).await;
@@ -347,13 +347,13 @@ impl NodeContext {
         Ok(())
     }
 
-    /// The streams of the pods of all nodes.
+    /// Access to pod streams on all nodes.
     fn all_pods(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
         let (peers, directory) = (Arc::clone(&self.cluster.peers), self.directory.clone());
         Arc::new(PodStreamProxy { name: self.name.clone(), local, peers, directory })
     }
 
-    /// Leads whenever this member does.
+    /// Runs the controller manager whenever this member is the leader.
     fn start_leading(
         &self,
         voter: &VoterParts,
@@ -398,14 +398,14 @@ impl NodeContext {
         }));
     }
 
-    /// On a worker, the API's port leads to a voter.
+    /// Starts a worker's API proxy, which forwards the API port to a voter.
     async fn start_door(
         &self,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener =
-            podium_peer::bind(address).with_context(|| format!("pass the API on at {address}"))?;
+            podium_peer::bind(address).with_context(|| format!("cannot bind the API proxy to {address}"))?;
         let (directory, own) = (self.directory.clone(), self.machine.addresses.clone());
         let voters = move || {
             let (directory, own) = (directory.borrow(), own.borrow());
@@ -421,7 +421,7 @@ impl NodeContext {
         }))
     }
 
-    /// Tells the voters that this node lives, and hears the others.
+    /// Starts sending heartbeats to the voters and receiving those of other nodes.
     fn start_heart(
         &self,
         registered: &watch::Sender<bool>,
@@ -457,8 +457,8 @@ impl NodeContext {
         let config = podium_node_images::config(&self.config);
         let folder = Path::new(STATE).join("images");
         commands::forget_images(&folder, &self.machine_status.boot_id)
-            .context("forget the images")?;
-        Images::open(folder, config).context("open the images")
+            .context("cannot wipe the image store")?;
+        Images::open(folder, config).context("cannot open the image store")
     }
 
     async fn start_agent(
@@ -505,10 +505,10 @@ impl NodeContext {
             }),
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
-        Agent::start(config, env).await.inspect(start_disks).context("start the agent")
+        Agent::start(config, env).await.inspect(start_disks).context("cannot start the node agent")
     }
 
-    /// The addresses at which the API is served, as voters come and go.
+    /// The API server addresses, updated as voters change.
     fn servers(&self) -> watch::Receiver<Vec<IpAddr>> {
         let name = self.name.clone();
         derived(&self.directory, &self.machine.addresses, move |directory, own| {
@@ -516,7 +516,7 @@ impl NodeContext {
         })
     }
 
-    /// The names of this node's API, as machines come and go.
+    /// The names and addresses for this API server's certificate, updated as machines change.
     fn server_names(&self) -> watch::Receiver<ServerNames> {
         let (node, service, pods) = (self.name.clone(), self.ranges.kubernetes, self.ranges.node);
         derived(&self.directory, &self.machine.addresses, move |directory, own| {
@@ -533,7 +533,7 @@ impl NodeContext {
         })
     }
 
-    /// Whether this machine votes; asked whenever it matters.
+    /// Returns a closure that checks whether this machine is currently a voter.
     fn is_voter(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
         let state = Arc::clone(&self.state);
         Box::new(move || {
@@ -600,7 +600,7 @@ impl NodeContext {
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn ClientCertSigner>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener =
-            podium_peer::bind(address).with_context(|| format!("serve the API at {address}"))?;
+            podium_peer::bind(address).with_context(|| format!("cannot bind the API server to {address}"))?;
         let shutdown = async move {
             let _ = closed.wait_for(|closed| *closed).await;
         };
@@ -608,19 +608,19 @@ impl NodeContext {
     }
 }
 
-/// A leader that ends in order asks another voter to lead, so that nobody waits for an election.
+/// Transfers leadership to another voter on graceful shutdown, to avoid waiting for an election.
 async fn hand_over(store: &RaftStore) {
     let standing = store.standing();
     let heir = store.roll().and_then(|roll| roll.heir());
     if let Some(heir) = heir
         && store.hand_over(heir).await.is_ok()
     {
-        // If it has not happened by then, there is an election after all.
+        // If the transfer times out, a normal election follows.
         let _ = tokio::time::timeout(CLOSING, store.standing_other_than(standing)).await;
     }
 }
 
-/// What follows from the machines of the cluster and this machine's addresses, kept true.
+/// A watch whose value is recomputed from the machine directory and this machine's addresses.
 fn derived<T: PartialEq + Send + Sync + 'static>(
     directory: &watch::Receiver<MachineDirectory>,
     addresses: &watch::Receiver<Vec<IpAddr>>,

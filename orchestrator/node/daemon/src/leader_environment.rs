@@ -1,4 +1,4 @@
-//! What leading needs of this machine: its clock, where the API is, and who is heard.
+//! Production environment for the controller manager: clock, API server addresses and heartbeats.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,17 +20,17 @@ use podium_types::{Now, ObjectKey};
 use podium_uplink::heartbeat::HeartbeatTable;
 use tokio::sync::watch;
 
-/// This machine, as a leader sees it.
+/// The controller manager's access to this machine.
 pub(crate) struct NodeLeaderEnv {
-    /// Where the cluster's API is served.
+    /// The API server addresses.
     pub(crate) servers: watch::Receiver<Vec<IpAddr>>,
-    /// The nodes' beats.
+    /// Node heartbeats.
     pub(crate) board: Arc<HeartbeatTable>,
-    /// Who is asked what pods use.
+    /// Source of pod resource usage.
     pub(crate) machines: Arc<dyn MachineStreams>,
-    /// Who is asked for other metrics.
+    /// Source of custom and external metrics.
     pub(crate) aggregator: Arc<Aggregator>,
-    /// Who counts what the scheduler does.
+    /// Recorder for scheduler metrics.
     pub(crate) metrics: Arc<VoterMetrics>,
 }
 
@@ -47,7 +47,7 @@ impl LeaderEnv for NodeLeaderEnv {
         let mut servers = self.servers.clone();
         async move {
             if servers.wait_for(|now| *now != known).await.is_err() {
-                // Nobody is left to change them.
+                // The sender was dropped, so the addresses can no longer change.
                 pending::<()>().await;
             }
         }
@@ -65,7 +65,7 @@ impl LeaderEnv for NodeLeaderEnv {
 
     fn measure(&self, node: &str) -> BoxFuture<'static, Option<Summary>> {
         let (machines, node) = (Arc::clone(&self.machines), node.to_owned());
-        // In a task of its own: handshakes and answers are not to keep the leader from its beats.
+        // Use a separate task, so that handshakes and responses do not delay heartbeat processing.
         let ask = async move { machines.usage(&node, StatsDetail::Load).await.ok() };
         async move { tokio::spawn(ask).await.ok()? }.boxed()
     }
@@ -77,7 +77,7 @@ impl LeaderEnv for NodeLeaderEnv {
     ) -> BoxFuture<'static, MetricResult> {
         let aggregator = Arc::clone(&self.aggregator);
         let (namespace, question) = (namespace.to_owned(), question.clone());
-        // In a task of its own, likewise.
+        // Use a separate task, as in `measure`.
         let ask = async move {
             let read = aggregator.read_metric(&namespace, &question).boxed();
             contain_future("horizontal-pod-autoscaler", read)
@@ -96,7 +96,7 @@ impl LeaderEnv for NodeLeaderEnv {
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {
-        tracing::error!(resource = %key.resource, name = %key.name, reason, "an object does not fit its kind");
+        tracing::error!(resource = %key.resource, name = %key.name, reason, "cannot decode an object as its kind");
     }
 
     fn at_rest(&self, _: bool) {}

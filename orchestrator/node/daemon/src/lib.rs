@@ -41,7 +41,7 @@ use std::process::ExitCode;
 
 use podium_init::stderr;
 
-// Mistakes that the simulator can be told to make are never in a program that ships. Tests are built with them in one go.
+// Release builds must never contain the simulator's injected bugs. Test builds enable them for all crates at once.
 const _: () = assert!(
     cfg!(debug_assertions)
         || !(podium_store::PLANTED_BUGS
@@ -51,8 +51,7 @@ const _: () = assert!(
             || podium_leader::planted_bugs::PLANTED_BUGS)
 );
 
-/// Threads for everything that is not blocking. Two keep a slow peer from holding up a probe; more would only cost memory
-/// on the small machines that this is meant for.
+/// Async worker threads. Two keep a slow peer from delaying a probe; more would only cost memory on small machines.
 const WORKERS: usize = 2;
 /// Blocking work is unpacking, netlink and file reads; each thread costs a stack.
 const BLOCKING_THREADS_MAX: usize = 16;
@@ -81,7 +80,7 @@ pub fn run(mode: Mode) -> ExitCode {
             Mode::Maintenance => runtime.block_on(maintenance::run()),
             Mode::Node => runtime.block_on(compose::run()),
         };
-        // Dropping it would wait for whatever still blocks; what must be on the disk is there.
+        // Dropping the runtime would wait for blocking tasks. All durable state is already on disk.
         runtime.shutdown_background();
         ended
     });

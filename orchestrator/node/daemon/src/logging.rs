@@ -7,7 +7,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
-/// What is logged. Two libraries tell more than an operator wants to read.
+/// The default log filter. It quiets two verbose libraries.
 const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
 /// The kernel's log, from which the flight recorder has its lines.
 static KERNEL_LOG: KmsgWriter = KmsgWriter::new("node");
@@ -42,8 +42,7 @@ pub(crate) fn start() {
     }
 }
 
-/// [`LOG_FILTER`] and more directives. Of two for the same target the later one counts, so those that are added may
-/// also replace.
+/// Appends directives to [`LOG_FILTER`]. The last directive for a target wins, so additions can override defaults.
 fn log_filter(added: &str) -> Result<EnvFilter, ParseError> {
     let expand = |directive: &str| match directive.strip_prefix("node") {
         Some(level) if level.is_empty() || level.starts_with('=') => {
@@ -68,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_command_line_adds_leaves_the_rest_of_the_log_filter() {
+    fn added_log_directives_keep_other_defaults() {
         assert_eq!(directives(""), ["hickory_server=warn", "info", "openraft=error"]);
         assert_eq!(directives("debug"), ["debug", "hickory_server=warn", "openraft=error"]);
         assert_eq!(
@@ -91,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_log_filter_is_refused() {
+    fn invalid_log_filter_is_rejected() {
         assert!(log_filter("podium_store=loud").is_err());
     }
 }

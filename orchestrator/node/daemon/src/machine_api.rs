@@ -1,7 +1,8 @@
-//! What is asked of machines beside their objects, for the API: what they have said, how they are, and to take an image or a config.
+//! Machine subresource backend for the API server: logs, status reports, image uploads and config changes.
 //!
-//! A voter's API asks [`Machines`], which turns to this machine ([`local`]) or to another, over `podium-streams/1`
-//! ([`crate::streams`]). The words of a machine that does not answer are asked of those who keep them (`podium_node_telemetry::crash_log`).
+//! A voter's API server calls [`Machines`], which dispatches to this machine ([`local`]) or to another over `podium-streams/1`
+//! ([`crate::streams`]). The log of an unreachable machine is fetched from the peers that replicate it
+//! (`podium_node_telemetry::crash_log`).
 
 pub(crate) mod commands;
 mod connectivity;
@@ -34,13 +35,13 @@ use tokio_rustls::TlsStream;
 
 use crate::streams::remote;
 
-/// How many others may have a machine's words: the two that should, and those that came after them when one could not, or when there
-/// were other machines.
+/// Number of peers to query for a machine's replicated log: its two replica holders, and their successors in case of a failure or
+/// membership change.
 const ASKED: usize = 4;
 
-/// It takes milliseconds, and whoever asks many machines waits for the slowest.
+/// Timeout for usage and metrics requests. They take milliseconds, and a caller that queries many machines waits for the slowest.
 const MEASURING: Duration = Duration::from_secs(5);
-/// Files take seconds for each pod that has very many.
+/// Timeout for usage requests with a disk scan, which takes seconds per pod with many files.
 const COUNTING: Duration = Duration::from_secs(60);
 
 /// All machines of the cluster.
@@ -49,9 +50,9 @@ pub(crate) struct Machines {
     pub(crate) name: String,
     /// This machine.
     pub(crate) local: Arc<dyn MachineStreams>,
-    /// The way to the others.
+    /// Connections to the other machines.
     pub(crate) peers: Arc<Peers>,
-    /// Their keys.
+    /// The other machines' identity keys.
     pub(crate) directory: watch::Receiver<MachineDirectory>,
 }
 
@@ -64,7 +65,7 @@ impl Machines {
         })
     }
 
-    /// What `holder` has of a machine's words.
+    /// Fetches a machine's log from `holder`.
     async fn log_at(
         &self,
         holder: &str,
@@ -157,7 +158,7 @@ impl MachineStreams for Machines {
             let ask =
                 async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
             let late =
-                || Status::service_unavailable(format!("{machine} does not say what it uses"));
+                || Status::service_unavailable(format!("timed out fetching resource usage from {machine}"));
             let limit = if depth == StatsDetail::Load { MEASURING } else { COUNTING };
             tokio::time::timeout(limit, ask).await.map_err(|_| late())?
         })
@@ -188,7 +189,7 @@ impl MachineStreams for Machines {
             }
             let ask =
                 async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
-            let late = || Status::service_unavailable(format!("{machine} does not give metrics"));
+            let late = || Status::service_unavailable(format!("timed out fetching metrics from {machine}"));
             tokio::time::timeout(MEASURING, ask).await.map_err(|_| late())?
         })
     }
@@ -209,7 +210,7 @@ impl MachineStreams for Machines {
     }
 }
 
-/// A machine does not take an image: reason, message and field of each cause.
+/// The 422 status for a rejected image, with the reason, message and field of each cause.
 pub(crate) fn unfit(message: String, causes: Vec<(String, String, String)>) -> Status {
     let mut status = Status::bad_request(message);
     (status.code, status.reason, status.details.causes) = (422, "Invalid", causes);

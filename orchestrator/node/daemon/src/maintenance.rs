@@ -1,12 +1,13 @@
-//! `node maintenance`: a machine that has no config at all gets one, or one that cannot open its STATE the key.
+//! Maintenance mode (`node maintenance`): obtains the config for an unconfigured machine, or the key for a locked STATE partition.
 //!
 //! ```text
-//!  a URL on the kernel's command line ── is asked until it gives one ──────────────┐
-//!  a cloud's metadata service ── has one ──────────────────────────────────────────┼──► PID 1, which ends this process
-//!         └── has none, or there is none ──► wait, fingerprint on the console ─────┘
+//!  config URL on the kernel command line ── retry until it succeeds ───────────────┐
+//!  cloud metadata service ── user data ────────────────────────────────────────────┼──► PID 1, which stops this process
+//!         └── no user data or no cloud ──► listen, fingerprint on the console ─────┘
 //! ```
 //!
-//! While it waits, the first who comes is obeyed (`podium_init::maintenance`): the machine has nothing yet that anybody could be known by.
+//! While listening, the machine trusts the first client (`podium_init::maintenance`), because it has no credentials to authenticate clients
+//! with yet.
 
 mod cloud_metadata;
 
@@ -33,11 +34,11 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
-/// Between two tries for a config, and two calls to the network.
+/// Interval between config fetch attempts and between discovery broadcasts.
 const AGAIN: Duration = Duration::from_secs(3);
-/// Of those who have connected, and not had their turn.
+/// Limits on connections that are waiting to be served.
 const SESSIONS: QuotaLimits = QuotaLimits { all: 16, each: 4 };
-/// What the larger EFI system partition takes three of.
+/// Maximum image size: a third of the larger EFI system partition.
 const IMAGE_BYTES_MAX: usize = 85 << 20;
 
 /// Whether the firmware's DMI data identifies a known cloud. Makes no network request.
@@ -45,7 +46,7 @@ pub(crate) fn is_on_cloud() -> bool {
     cloud_metadata::of_this_machine().is_some()
 }
 
-/// Returns when the machine ends.
+/// Runs maintenance mode until the machine shuts down.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let machine = init_client::listen()?;
     let mut ending = machine.ending.clone();
@@ -94,8 +95,8 @@ async fn call(from: IpAddr) -> std::io::Result<usize> {
     socket.send_to(CALL, (Ipv4Addr::BROADCAST, PORT)).await
 }
 
-/// Whether a config has come from where the machine was told to look, or its cloud. What is wrong there does not open the machine to
-/// everybody: it is asked for again.
+/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they never open
+/// the machine to unauthenticated setup.
 async fn fetch() -> bool {
     let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let url =
@@ -121,7 +122,8 @@ async fn fetch() -> bool {
     }
 }
 
-/// `{mac}`, `{serial}` and `{uuid}` stand for the machine's own, so that one server can tell each its own.
+/// Downloads the config. `{mac}`, `{serial}` and `{uuid}` in the URL expand to this machine's values, so that one server can provide
+/// per-machine configs.
 async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String> {
     let mac = hardware::ports().into_iter().next().unwrap_or_default().mac;
     let url = url
@@ -129,10 +131,10 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
         .replace("{serial}", &hardware::firmware_says("product_serial"))
         .replace("{uuid}", &hardware::firmware_says("product_uuid"));
     let body = http_client::body(client.get(url), FRAME_BYTES / 2).await?;
-    Ok(config::text_from_bytes(&body.context("the server has none")?)?)
+    Ok(config::text_from_bytes(&body.context("the config URL returned 404 Not Found")?)?)
 }
 
-/// What PID 1 would do with a config. It reads nothing from the network that was not read here without harm.
+/// Dry-runs a config in PID 1. The config is parsed here first, so that PID 1 only sees network input that has parsed safely.
 async fn consider(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
@@ -142,15 +144,15 @@ async fn consider(text: String) -> anyhow::Result<String> {
         let image = http_client::body(client.get(url), IMAGE_BYTES_MAX)
             .await
             .context("machine.install.image")?;
-        keep_image(&image.context("machine.install.image: the server has none")?)?;
+        keep_image(&image.context("machine.install.image: the server returned 404 Not Found")?)?;
     }
     Ok(ask(|init| init.configure(text, Duration::ZERO, true)).await?.changes.concat())
 }
 
-/// Whole, or not there; and who reads the one before goes on with that.
+/// Stores the image atomically. Readers of the previous image are unaffected.
 fn keep_image(image: &[u8]) -> anyhow::Result<()> {
     podium_node_common::atomic_file::replace(IMAGE.as_ref(), image)
-        .context("there is no room for the image")
+        .context("not enough space to store the image")
 }
 
 async fn describe() -> anyhow::Result<MachineDescription> {
@@ -170,11 +172,11 @@ async fn describe() -> anyhow::Result<MachineDescription> {
     })
 }
 
-/// Who has had the last word about [`IMAGE`].
+/// The client that last uploaded or claimed [`IMAGE`].
 type Sender = Option<Fingerprint>;
 
 async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
-    // One at a time changes anything.
+    // Only one session at a time may make changes.
     let (places, turn) = (UnauthenticatedPool::new(SESSIONS), Arc::new(Mutex::new(None)));
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
@@ -190,19 +192,19 @@ async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
             let served = async {
                 let (session, asked, mut sender) = tokio::select! {
                     heard = waiting => heard?,
-                    _ = closed => bail!("a newer one has its place"),
+                    _ = closed => bail!("displaced by a newer connection"),
                 };
                 drop(place);
                 converse(session, asked, &mut sender).await
             };
             if let Err(error) = served.await {
-                tracing::debug!(%remote, "a session ended: {error:#}");
+                tracing::debug!(%remote, "maintenance session failed: {error:#}");
             }
         });
     }
 }
 
-/// An image is installed only with a config of who has sent it: a stranger's would be handed the secrets of who comes next.
+/// Discards an image uploaded by a different client. Otherwise an attacker's image would be installed with the next client's secrets.
 fn keep_own_image(image: &Path, sender: &mut Sender, now: Fingerprint) -> std::io::Result<()> {
     if *sender != Some(now) && image.exists() {
         std::fs::remove_file(image)?;
@@ -221,14 +223,14 @@ async fn converse(
         .unwrap_or_else(|error| (MaintenanceResponse::Refused(format!("{error:#}")), None));
     frame::say(&mut session.stream, &answer, PATIENCE).await?;
     if let Some(request) = then {
-        // It ends this process, and may change the address: first the answer has to arrive, which the other end shows by leaving.
+        // The request stops this process and may change the address. Wait for the client to confirm the response by disconnecting.
         let _ = timeout(PATIENCE, session.stream.read(&mut [0])).await;
         tell(session.remote, request).await;
     }
     Ok(())
 }
 
-/// The answer, and what PID 1 is told once that has arrived.
+/// Returns the response, and the request to send to PID 1 once the response is delivered.
 async fn answer(
     asked: MaintenanceRequest,
     session: &mut Session,
@@ -259,7 +261,7 @@ async fn answer(
         MaintenanceRequest::Image { bytes } => {
             ensure!(
                 bytes <= IMAGE_BYTES_MAX as u64,
-                "an image has at most {IMAGE_BYTES_MAX} bytes"
+                "the image exceeds the limit of {IMAGE_BYTES_MAX} bytes"
             );
             let mut image = vec![0; usize::try_from(bytes)?];
             timeout(LONG_PATIENCE, session.stream.read_exact(&mut image)).await??;
@@ -276,7 +278,7 @@ async fn answer(
 }
 
 async fn tell(from: SocketAddr, request: Request) {
-    tracing::info!("{} has told this machine what it waited for", from.ip());
+    tracing::info!("received a config or unlock key from {}", from.ip());
     if let Err(error) = ask(move |init| init.call(&request)).await {
         tracing::error!("{error:#}");
     }
@@ -287,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_not_installed_for_another_than_who_has_sent_it() {
+    fn uploaded_image_is_not_installed_for_a_different_client() {
         let folder = tempfile::tempdir().expect("a folder");
         let (image, mut sender) = (folder.path().join("image"), None);
         let (stranger, administrator) = (Fingerprint([1; 32]), Fingerprint([2; 32]));

@@ -1,17 +1,17 @@
-//! What the machine config gives a new cluster to run: made once in the cluster's life, whoever leads and dies meanwhile.
+//! Bootstrap manifests: creates the objects in the machine config exactly once per cluster, even across leader failures.
 //!
 //! ```text
-//!  config ── the first leader ──► /podium/manifests/0000, 0001, …      one transaction, with the mark that it has happened
-//!                                          │ each leader, until none is left
-//!                                          ▼
-//!                              pipeline ── an object is made and its key goes: one transaction
+//!  config ── first leader ──► /podium/manifests/0000, 0001, …      one transaction, including the marker key
+//!                                      │ every leader, until the queue is empty
+//!                                      ▼
+//!                          pipeline ── create the object and delete its key in one transaction
 //! ```
 //!
-//! An object is made as an administrator's would be, by all rules of the API. One that cannot be right is told, on the
-//! console and as an Event, and given up; anything else is tried again.
+//! Objects pass through the full API pipeline, like an administrator's. A permanently invalid object is reported on the console and as an
+//! Event, then dropped. Other failures are retried.
 //!
-//! Invariants: the mark's absence guards the first step and a key's presence the second, so neither happens twice; what a
-//! user deletes afterwards stays deleted.
+//! Invariants: the first step requires the marker to be absent and the second requires the key to exist, so neither happens twice. An
+//! object that a user deletes stays deleted.
 
 mod apply_once;
 mod defaults;
@@ -32,20 +32,19 @@ use serde_json::Value;
 
 use apply_once::CreateOnceStore;
 
-/// That the config's manifests were taken over; outside of `/registry/`, where no object of the API is.
+/// Marker key that records that the config's manifests were enqueued. It is outside `/registry/`, so it is not an API object.
 const MARK: &str = "/podium/manifests";
-/// The same for [`defaults`], which clusters that are older than it get too. A mark and a slash stand before the keys of those that
-/// are not made yet.
+/// Marker key for [`defaults`], which existing clusters also receive. Pending objects are stored under `<marker>/`.
 const STANDARD: &str = "/podium/standard-disks";
-/// The same for the class `replicated`, which came later still.
+/// Marker key for the `replicated` StorageClass, separate so that existing clusters also receive it.
 const REPLICATED: &str = "/podium/standard-replicated";
-/// Until the next attempt: objects wait for a namespace or an account that is being made, for milliseconds as a rule.
+/// Initial and maximum retry backoff. Objects usually wait only milliseconds for a namespace or ServiceAccount.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// What fails no more often than this is told to nobody: it waited for something that came.
+/// Number of failed attempts that are not reported, because a dependency may still appear.
 const QUIET_ATTEMPTS: u32 = 3;
 
-/// What making them needs.
+/// Creates the bootstrap manifests.
 pub(crate) struct ManifestInstaller {
     pub(crate) manifests: Manifests,
     pub(crate) pipeline: Pipeline,
@@ -53,15 +52,15 @@ pub(crate) struct ManifestInstaller {
     pub(crate) client: SharedClient,
 }
 
-/// What came of an object.
+/// The result of creating one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateOutcome {
     Made,
-    /// Somebody else has made one of that name.
+    /// An object with that name already exists.
     Exists,
-    /// It breaks a rule that does not change.
+    /// The object is permanently invalid.
     Refused,
-    /// Something that it needs is missing, or the store is.
+    /// A dependency is missing or the store is unavailable.
     Waits,
 }
 
@@ -71,13 +70,13 @@ fn judge(result: &Result<(), Status>) -> CreateOutcome {
         _ if status.outcome_unknown => CreateOutcome::Waits,
         409 if status.reason == "AlreadyExists" => CreateOutcome::Exists,
         400 | 405 | 413 | 415 | 422 => CreateOutcome::Refused,
-        // No such kind. A missing namespace has a name, and may come.
+        // Unknown kind. A 404 for a missing namespace has a name, and is retried.
         404 if status.details.name.is_empty() => CreateOutcome::Refused,
         _ => CreateOutcome::Waits,
     }
 }
 
-/// Makes them whenever this member leads, until all are made.
+/// Creates the manifests whenever this member is the leader, until none is pending.
 pub(crate) async fn run(maker: ManifestInstaller) {
     let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
     loop {
@@ -88,9 +87,9 @@ pub(crate) async fn run(maker: ManifestInstaller) {
         }
         match maker.rounds(attempt).await {
             Ok(0) => return,
-            Ok(left) => tracing::debug!(left, "some of the config's manifests wait"),
+            Ok(left) => tracing::debug!(left, "some bootstrap manifests are still pending"),
             Err(StoreError::Stopped { .. }) => return,
-            Err(error) => tracing::debug!(%error, "the config's manifests wait for the store"),
+            Err(error) => tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry"),
         }
         tokio::time::sleep(wait).await;
         attempt = attempt.saturating_add(1);
@@ -99,7 +98,7 @@ pub(crate) async fn run(maker: ManifestInstaller) {
 }
 
 impl ManifestInstaller {
-    /// Tries all that are not made yet; gives how many are left.
+    /// Tries all pending manifests and returns how many remain.
     async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
         let standard = self.round_of(STANDARD, attempt).await?;
         let replicated = self.round_of(REPLICATED, attempt).await?;
@@ -117,7 +116,7 @@ impl ManifestInstaller {
             serde_json::from_slice(&it.value).is_ok_and(|it| builtin_objects::is_needed_by(&it))
         };
         if waiting.iter().any(needs) {
-            // What fails is told and tried again there. Whose kind is missing waits; the others do not wait with it.
+            // `builtin_objects` logs and retries its own failures. Only objects of a missing kind have to wait.
             let _ = crate::builtin_objects::ensure(&self.pipeline).await;
         }
         let mut left = 0;
@@ -127,10 +126,10 @@ impl ManifestInstaller {
         Ok(left)
     }
 
-    /// Puts the config's manifests where every leader finds them. Of several configs the first leader's counts.
+    /// Enqueues the manifests in the store for any leader. If configs differ, the first leader's wins.
     async fn take_over(&self, mark: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Value>().unwrap_or_else(|reason| {
-            tracing::error!(reason, "the config's manifests cannot be read");
+            tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
         });
         let documents = match mark {
@@ -148,12 +147,12 @@ impl ManifestInstaller {
         let operations = std::iter::once(marked).chain(waiting).collect();
         self.transact(vec![Guard::Absent(mark.into())], operations).await?;
         if count > 0 && mark == MARK {
-            tracing::info!(count, "the cluster makes what its config has for it");
+            tracing::info!(count, "applying the manifests from the machine config");
         }
         Ok(())
     }
 
-    /// Which of the standard classes is to be the default, by the voters and the classes that there are now.
+    /// Selects the default StorageClass from the voter count and the existing classes.
     async fn default_class(&self, config: &[Value]) -> Result<Option<&'static str>, StoreError> {
         let store = self.pipeline.store();
         let state = store.read().await?;
@@ -164,7 +163,7 @@ impl ManifestInstaller {
         Ok(defaults::default_class(voters, config.iter().chain(&classes)))
     }
 
-    /// Tries one; whether nothing is left to do about it.
+    /// Tries to create one object. Returns true if it needs no further attempts.
     async fn settle(&self, record: &Record, attempt: u32) -> Result<bool, StoreError> {
         let document: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let result = self.make(&record.key, &document).await;
@@ -172,7 +171,7 @@ impl ManifestInstaller {
         let message = result.err().map(|status| status.message).unwrap_or_default();
         match verdict {
             CreateOutcome::Made => return Ok(true),
-            // An attempt whose answer was lost may have made it.
+            // An earlier attempt whose response was lost may have created the object.
             CreateOutcome::Exists if self.is_settled(&record.key).await? => return Ok(true),
             CreateOutcome::Exists | CreateOutcome::Refused => {
                 self.tell(&document, &message).await;
@@ -201,7 +200,7 @@ impl ManifestInstaller {
         let mut served = resources.of_group_version(group, version);
         let Some(resource) = served.find(|resource| *resource.kind.name == *kind) else {
             let is_built_in = kinds::served().iter().any(|it| it.kind.group == group);
-            // Its definition may be further down, or be made by an operator that is.
+            // The CRD may come from a later manifest, or from an operator that a later manifest installs.
             let missing = Status::not_found(
                 &resources::CUSTOM_RESOURCE_DEFINITIONS,
                 &format!("{kind} of {group}/{version}"),
@@ -216,11 +215,11 @@ impl ManifestInstaller {
         pipeline.create(&user, &target, document.clone().into(), &options).await.map(drop)
     }
 
-    /// On the console, and as an Event of the object that is not there.
+    /// Reports a failure on the console and as an Event about the object.
     async fn tell(&self, document: &Value, message: &str) {
         let text = |path: &[&str]| object::str_at(document, path).unwrap_or_default().to_owned();
         let (kind, name) = (text(&["kind"]), text(&["metadata", "name"]));
-        tracing::error!(kind, name, message, "the cluster cannot make what its config has for it");
+        tracing::error!(kind, name, message, "cannot create an object from the machine config's manifests");
         let resource = GroupResource::named(group_version(document).0, &kind.to_lowercase());
         let notice = EventRecord {
             regarding: Regarding {
@@ -249,7 +248,7 @@ impl ManifestInstaller {
         getrandom::fill(&mut id)
             .map_err(|error| StoreError::Invalid { reason: error.to_string() })?;
         let id = TransactionId(u128::from_le_bytes(id));
-        // A guard that fails says that another leader has done it.
+        // A failed guard means that another leader already did this.
         self.pipeline.store().submit(Transaction { id, guards, operations }).await.map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! Three machines in one process, each on a runtime of its own that can be killed, speaking over the loopback.
+//! Cluster membership tests. Machines run in one process, each on its own killable runtime, and communicate over loopback.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -47,7 +47,7 @@ const DEADLINE: Duration = Duration::from_secs(90);
 const PORT: u16 = 26444;
 const TOKEN: [u8; 16] = [7; 16];
 
-/// A machine that is on.
+/// A running machine.
 struct Node {
     runtime: Option<Runtime>,
     cluster: Cluster,
@@ -56,7 +56,7 @@ struct Node {
     pods: Cidr,
 }
 
-/// A machine on its way.
+/// A machine that is still starting.
 struct StartingNode {
     at: usize,
     runtime: Runtime,
@@ -90,13 +90,13 @@ impl TestCluster {
         SocketAddr::from((net, PORT))
     }
 
-    /// Switches machines on, and waits until each has its place in the cluster.
+    /// Starts machines and waits until each has joined the cluster.
     fn on(&mut self, which: &[usize], trouble: &watch::Sender<Option<String>>) {
         let starting = which.iter().map(|at| self.begin(*at, trouble)).collect();
         self.finish(starting);
     }
 
-    /// Switches a machine on.
+    /// Starts a machine.
     fn begin(&self, at: usize, trouble: &watch::Sender<Option<String>>) -> StartingNode {
         let runtime = runtime();
         let state = self.disks[at].path().to_owned();
@@ -117,7 +117,7 @@ impl TestCluster {
         StartingNode { at, runtime, started }
     }
 
-    /// Waits until machines have their join_handler.
+    /// Waits until the machines have joined the cluster.
     fn finish(&mut self, starting: Vec<StartingNode>) {
         let waiting = runtime();
         for StartingNode { at, runtime, started } in starting {
@@ -129,7 +129,7 @@ impl TestCluster {
         }
     }
 
-    /// Takes the power of a machine.
+    /// Simulates a power failure on a machine.
     fn off(&mut self, at: usize) {
         if let Some(mut node) = self.nodes[at].take()
             && let Some(runtime) = node.runtime.take()
@@ -150,7 +150,7 @@ impl TestCluster {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].is_some()).collect()
     }
 
-    /// The machine that leads.
+    /// The index of the leader.
     fn leader(&self) -> usize {
         let begun = Instant::now();
         loop {
@@ -163,7 +163,7 @@ impl TestCluster {
         }
     }
 
-    /// Makes the cluster's own objects, as whoever leads does.
+    /// Creates the cluster's bootstrap objects, as the leader would.
     fn furnish(&self) {
         let servers = [IpAddr::from([10, 77, 0, 11])];
         let made = bootstrap::ensure(&self.node(self.leader()).pipeline, &servers, 6443);
@@ -175,7 +175,7 @@ impl TestCluster {
         let key = ObjectKey::new(resources::CONFIG_MAPS, "default", name);
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": name, "namespace": "default"}, "data": {"by": writer.to_string()}});
-        // On the machine's own runtime: what it opens to others goes on there.
+        // Use the machine's own runtime, so that the connections it opens keep running there.
         self.runtime(writer).block_on(async {
             let begun = Instant::now();
             loop {
@@ -218,7 +218,7 @@ impl TestCluster {
         self.running().into_iter().map(say).collect()
     }
 
-    /// What one machine answers to another that asks for the log of a pod there. None has containers.
+    /// Requests a pod log from another machine and returns the response. No machine has containers.
     fn ask_for_log(&self, from: usize, to: usize) -> String {
         let key = self.node(to).cluster.identity.key.public();
         let peers = &self.node(from).cluster.peers;
@@ -236,7 +236,7 @@ impl TestCluster {
         runtime().block_on(asked).expect("in time").expect("there is no log")
     }
 
-    /// Changes the members of the store, as they are then.
+    /// Applies a membership change computed from the current membership.
     fn change(&self, change: impl Fn(&MembershipSnapshot) -> MemberChange) {
         let begun = Instant::now();
         loop {
@@ -245,7 +245,7 @@ impl TestCluster {
             let Some(roll) = store.roll() else { continue };
             match self.runtime(leader).block_on(store.change(&roll, change(&roll))) {
                 Ok(()) => return,
-                // The roll is a moment old, or another leads.
+                // The membership snapshot is stale, or the leader changed.
                 Err(error) => assert!(begun.elapsed() < DEADLINE, "{error}"),
             }
         }
@@ -274,7 +274,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// What a node does before it runs pods.
+/// Runs node startup up to the point where pods would start.
 async fn start(
     options: Options,
     meeting: DiscoveryConfig,
@@ -365,7 +365,7 @@ fn all_good() -> watch::Sender<Option<String>> {
 }
 
 #[test]
-fn three_blank_machines_are_one_cluster_that_outlives_its_leader_and_a_power_cut() {
+fn three_machines_bootstrap_and_survive_leader_and_power_loss() {
     let mut rack = TestCluster::new(3, 1);
     rack.on(&[0, 1, 2], &all_good());
     let authorities: BTreeSet<_> = (0..3).map(|at| rack.node(at).authority.clone()).collect();
@@ -404,7 +404,7 @@ fn three_blank_machines_are_one_cluster_that_outlives_its_leader_and_a_power_cut
 }
 
 #[test]
-fn two_machines_of_three_wait_and_say_who_is_missing() {
+fn two_of_three_machines_wait_and_report_the_missing_one() {
     let mut rack = TestCluster::new(3, 2);
     let (trouble, mut told) = watch::channel(None);
     let waiting = runtime();
@@ -434,7 +434,7 @@ fn two_machines_of_three_wait_and_say_who_is_missing() {
 }
 
 #[test]
-fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
+fn operator_bootstraps_two_of_three_and_third_joins() {
     let mut rack = TestCluster::new(3, 5);
     let starting = vec![rack.begin(0, &all_good()), rack.begin(1, &all_good())];
     let addresses = [rack.address(0), rack.address(1)];
@@ -442,7 +442,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
         let told = async {
             loop {
                 match operator::form(&TOKEN, None, &addresses, PeerTimeouts::default()).await {
-                    // They do not listen yet.
+                    // The machines are not listening yet.
                     Err(OperatorError::Unreachable { .. }) => tokio::task::yield_now().await,
                     told => break told,
                 }
@@ -462,7 +462,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
 }
 
 #[test]
-fn a_machine_alone_is_a_cluster_without_anybody() {
+fn single_machine_bootstraps_alone() {
     let mut rack = TestCluster::new(1, 3);
     rack.on(&[0], &all_good());
     let pods = rack.node(0).pods;
@@ -473,7 +473,7 @@ fn a_machine_alone_is_a_cluster_without_anybody() {
 }
 
 #[test]
-fn a_fourth_machine_joins_as_a_worker_and_keeps_its_place() {
+fn fourth_machine_joins_as_worker_and_keeps_its_membership() {
     let mut rack = TestCluster::new(4, 4);
     rack.on(&[0, 1, 2], &all_good());
     rack.on(&[3], &all_good());
@@ -499,7 +499,7 @@ fn a_fourth_machine_joins_as_a_worker_and_keeps_its_place() {
 }
 
 #[test]
-fn a_worker_takes_a_seat_in_the_store_and_a_voter_that_has_lost_its_own_works_on() {
+fn worker_is_promoted_and_removed_voter_continues_as_worker() {
     let mut rack = TestCluster::new(4, 6);
     rack.on(&[0, 1, 2], &all_good());
     rack.furnish();

@@ -1,4 +1,4 @@
-//! What pods refer to, read from this member's own replica.
+//! Reader for the objects that pods reference, backed by the local store.
 
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn trust_bundles_are_found_by_the_beginning_of_their_names() {
+    async fn trust_bundles_are_found_by_name_prefix() {
         let put = |name: &str| {
             let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", name).storage_key();
             let bundle = json!({"metadata": {"name": name}, "spec": {"trustBundle": name}});

@@ -1,16 +1,14 @@
-//! Sessions of other machines: known by their keys, and given to the part that they are for, if they may have it.
+//! Authorization and dispatch of incoming peer sessions. Peers are identified by their keys.
 //!
-//! | protocol | who | as whom |
-//! |---|---|---|
-//! | `podium-beat/1` | every node | itself; only a voter is believed about others |
-//! | `podium-node/1` | every node, of a voter | itself: `system:node:<name>` |
-//! | `podium-trunk/1` | every node | both of these on one connection, and never as a voter |
-//! | `podium-streams/1` | voters | the cluster: whoever may ask was asked by the voter's API |
-//! | `podium-image/1` | every node | anybody: what it gives, every node could fetch by itself |
-//! | `podium-record/1` | every node | itself: what it says is kept here |
+//! - `podium-beat/1`: any node, as itself. Only voters are trusted to report on other nodes.
+//! - `podium-node/1`: any node to a voter, as `system:node:<name>`.
+//! - `podium-trunk/1`: any node. Carries both of the above on one connection, never with voter privileges.
+//! - `podium-streams/1`: voters only, on behalf of the cluster. The voter's API server has authorized the user.
+//! - `podium-image/1`: any node. It serves only content that every node could fetch itself.
+//! - `podium-record/1`: any node, as itself, to replicate its log here.
 //!
-//! A node is who has the key in its Machine, which no node can change; a voter is who has a voter's key ([`Voters`]). A
-//! session ends when that is no longer so.
+//! A node is identified by the key in its Machine, which nodes cannot change, and a voter by a key in [`Voters`]. A session closes when its
+//! key loses that status.
 
 use std::sync::Arc;
 
@@ -29,55 +27,55 @@ use podium_uplink::worker::{self, AuthenticatedNode, NodeService};
 
 use crate::streams;
 
-/// What a node serves to other nodes.
+/// The services that a node offers to its peers.
 pub(crate) struct Sessions {
-    /// Whose key is whose.
+    /// Maps keys to node names.
     pub(crate) names: KeyIndex,
-    /// Whom to take for a voter.
+    /// The keys of the voters.
     pub(crate) voters: Voters,
-    /// For the calls of nodes without a replica; none on such a node.
+    /// Serves workers' API calls. `None` on a worker.
     pub(crate) desk: Option<NodeService>,
-    /// For their beats.
+    /// Receives heartbeats.
     pub(crate) board: Arc<HeartbeatTable>,
     /// The containers of this node.
     pub(crate) streams: Arc<dyn PodStreams>,
-    /// The images of the operating system that this machine has.
+    /// Serves this machine's OS images.
     pub(crate) os: Arc<OsUpgrader>,
-    /// This machine itself.
+    /// The local machine API.
     pub(crate) machine: Arc<dyn MachineStreams>,
-    /// What other machines say.
+    /// Stores peers' replicated logs.
     pub(crate) copies: Arc<PeerLogs>,
 }
 
-/// What a session is let in for.
+/// The service for which a session is authorized.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SessionPurpose {
-    /// Beats of the node of this name.
+    /// Heartbeats from the named node.
     Beats { node: String, votes: bool },
-    /// What the node of this name asks of a voter.
+    /// API calls from the named node.
     Calls { node: String },
-    /// Both, of a worker.
+    /// Multiplexed heartbeats and API calls from a worker.
     Trunk { node: String },
     /// Streams of pods and the machine here, for a voter.
     Streams,
     /// An image of the operating system.
     Image,
-    /// What the node of this name says.
+    /// Log replication from the named node.
     Words { node: String },
 }
 
-/// Why a session is not let in.
+/// The reason for rejecting a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum SessionRejection {
-    #[error("it is no node of this cluster")]
+    #[error("the peer is not a node of this cluster")]
     Stranger,
-    #[error("it asks for the streams of pods here, and does not vote")]
+    #[error("only voters may request pod streams")]
     NoVoter,
-    #[error("this protocol is not for nodes")]
+    #[error("the protocol is not served to nodes")]
     Another,
 }
 
-/// Decides what the machine with this key may speak.
+/// Authorizes the machine with this key for a protocol.
 fn purpose(
     protocol: Protocol,
     key: &[u8],
@@ -89,12 +87,12 @@ fn purpose(
         Protocol::Beat => Ok(SessionPurpose::Beats { node: node()?, votes: voters.has(key) }),
         Protocol::Node => Ok(SessionPurpose::Calls { node: node()? }),
         Protocol::Trunk => Ok(SessionPurpose::Trunk { node: node()? }),
-        // It may come before this node knows the Machines.
+        // A voter may connect before this node has synced the Machines.
         Protocol::Streams if voters.has(key) => Ok(SessionPurpose::Streams),
         Protocol::Streams => Err(SessionRejection::NoVoter),
         Protocol::Image => node().map(|_| SessionPurpose::Image),
         Protocol::Record => Ok(SessionPurpose::Words { node: node()? }),
-        // The peers' own.
+        // The peer layer handles these protocols.
         Protocol::Meet | Protocol::Store | Protocol::Setup => Err(SessionRejection::Another),
     }
 }
@@ -111,7 +109,7 @@ impl Sessions {
                 served.map_err(|error| error.to_string())
             }
             SessionPurpose::Calls { node } => {
-                let Some(desk) = &self.desk else { return Err("this node is no voter".to_owned()) };
+                let Some(desk) = &self.desk else { return Err("this node is not a voter".to_owned()) };
                 let address = Some(session.remote.ip().to_canonical());
                 let visitor = AuthenticatedNode { node, key: session.key, address };
                 let served = worker::serve(session.stream, desk, &visitor).await;
@@ -141,14 +139,14 @@ impl Sessions {
         served.map_err(|error| error.to_string())
     }
 
-    /// Returns when the machine may no longer have what it was let in for.
+    /// Resolves when the machine loses its authorization for the session.
     async fn revoked(&self, protocol: Protocol, key: &[u8], given: &SessionPurpose) {
         let (mut names, mut voters) = (self.names.clone(), self.voters.subscribe());
         while self.purpose(protocol, key).as_ref() == Ok(given) {
             tokio::select! {
                 true = names.revocation() => {}
                 Ok(()) = voters.changed() => {}
-                // Nothing changes any more: this node ends.
+                // Both senders were dropped, so this node is shutting down.
                 else => return,
             }
         }
@@ -167,20 +165,20 @@ impl NodeSessions for Sessions {
             let purpose = match self.purpose(protocol, &key) {
                 Ok(purpose) => purpose,
                 Err(reason) => {
-                    return tracing::warn!(%remote, key = %fingerprint, "a machine is refused: {reason}");
+                    return tracing::warn!(%remote, key = %fingerprint, "rejected a peer session: {reason}");
                 }
             };
-            // A voter has thousands of trunks, and each takes only the memory that a trunk needs.
+            // Box separately to keep the future small: a voter has thousands of multiplexed connections.
             let served: BoxFuture<'_, _> = match purpose.clone() {
                 SessionPurpose::Trunk { node } => Box::pin(self.carry(node, session)),
                 purpose => Box::pin(self.serve_for(purpose, session)),
             };
             let ended = tokio::select! {
                 ended = served => ended,
-                () = self.revoked(protocol, &key, &purpose) => Err("it may not speak any more".to_owned()),
+                () = self.revoked(protocol, &key, &purpose) => Err("the peer's authorization was revoked".to_owned()),
             };
             if let Err(error) = ended {
-                tracing::debug!(%remote, key = %fingerprint, ?protocol, %error, "a session of another node ended");
+                tracing::debug!(%remote, key = %fingerprint, ?protocol, %error, "peer session failed");
             }
         })
     }
@@ -191,7 +189,7 @@ mod tests {
     use super::*;
     use podium_uplink::machine_directory::{Entry, MachineDirectory};
 
-    /// n1 (key 1) votes; n4 (key 4) does not, and says that it does; n5 has no key yet.
+    /// n1 (key 1) is a voter, n4 (key 4) falsely claims to be one, and n5 has no key yet.
     fn known() -> (MachineDirectory, Voters) {
         let entry = |key: &[u8], voter| Entry { key: key.to_vec(), voter, ..Entry::default() };
         let directory = MachineDirectory::from([
@@ -221,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_speaks_for_itself() {
+    async fn node_session_is_bound_to_its_own_identity() {
         let node = || "n4".to_owned();
         assert_eq!(asks(Protocol::Node, &[4]), Ok(SessionPurpose::Calls { node: node() }));
         let beats = SessionPurpose::Beats { node: node(), votes: false };
@@ -234,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_no_machine_of_the_cluster_speaks_for_nobody() {
+    async fn unknown_key_is_rejected_for_all_node_protocols() {
         for protocol in
             [Protocol::Node, Protocol::Beat, Protocol::Trunk, Protocol::Image, Protocol::Record]
         {

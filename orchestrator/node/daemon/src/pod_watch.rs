@@ -1,4 +1,4 @@
-//! This node's pods: what the store says of them, told to the agent.
+//! Informers for this node's pods and the objects that they reference (the kubelet's API server pod source).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
 use podium_uplink::informer::{Informer, InformerEvent};
 
-/// What the volumes of claims depend on, besides Secrets and the node's own Node.
+/// Resources that PVC volumes depend on, besides Secrets and the Node itself.
 const STORAGE: [GroupResource; 4] = [
     resources::PERSISTENT_VOLUME_CLAIMS,
     resources::PERSISTENT_VOLUMES,
@@ -18,7 +18,7 @@ const STORAGE: [GroupResource; 4] = [
     resources::CSI_DRIVERS,
 ];
 
-/// Tells the agent about pods and what they refer to; never returns.
+/// Forwards changes to pods and their referenced objects to the agent.
 pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
     let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let mut watched = follow(resources::PODS);
@@ -43,7 +43,7 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
     }
 }
 
-/// What the news say of this node's pods.
+/// Converts an informer event to changes of this node's pods.
 fn pods(node: &str, news: &InformerEvent) -> Vec<Change> {
     match news {
         InformerEvent::All(records) => {
@@ -56,7 +56,7 @@ fn pods(node: &str, news: &InformerEvent) -> Vec<Change> {
     }
 }
 
-/// A pod may be gone, or be another node's: both mean that this node has none of its name.
+/// Converts a watch event. Both a deleted pod and a pod on another node count as removed.
 fn change(node: &str, event: &WatchEvent) -> Option<Change> {
     if let Some(pod) = event.record.as_ref().and_then(|record| bound(node, record)) {
         return Some(Change::Pod(pod));
@@ -70,7 +70,7 @@ fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
     let mut pod: Pod = match serde_json::from_slice(&record.value) {
         Ok(pod) => pod,
         Err(error) => {
-            tracing::error!(key = %record.key, %error, "a pod does not fit its kind");
+            tracing::error!(key = %record.key, %error, "cannot decode a Pod");
             return None;
         }
     };
@@ -81,7 +81,7 @@ fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
     Some(Arc::new(pod))
 }
 
-/// The agent reads what it needs; it is only told which names to look at again.
+/// Converts an informer event to changes that carry only names. The agent reads the objects itself.
 fn named(news: &InformerEvent, change: impl Fn(String, String) -> Change) -> Vec<Change> {
     keys(news).map(|key| change(key.namespace, key.name)).collect()
 }

@@ -1,7 +1,7 @@
-//! This machine's own Node and Machine objects: made at the first start, kept true afterwards.
+//! Node registration and status updates (as in the kubelet). Creates this machine's Node and Machine objects and keeps them current.
 //!
-//! Nothing here beats: heartbeats never enter the log. The objects are written when they differ from the truth, and the
-//! Ready condition says what the parts of this process say.
+//! This module sends no heartbeats, which never enter the Raft log. The objects are written only when they are out of date, and the Ready
+//! condition reflects this process's components.
 
 mod cloud_provider;
 mod labels_and_taints;
@@ -31,20 +31,19 @@ use podium_api::client::{ApiError, JoinRequest, SharedClient};
 
 pub(crate) use labels_and_taints::LabelsAndTaints;
 
-/// Facts change seldom (images, pressure); looking is cheap.
+/// Status sync interval. Images and pressure rarely change, and checking is cheap.
 const LOOK: Duration = Duration::from_secs(10);
-/// While the objects cannot be written yet, at the start or without a leader.
+/// Retry interval while the objects cannot be written, at startup or without a leader.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The moment of the boot is told anew when it differs by this: clocks run apart by less in months, and people who look at
-/// how long a machine has been up do not care about more.
+/// Minimum change for which the boot time is rewritten. Clock drift stays below it for months, and uptime needs no more precision.
 const CLOCK_SET: Duration = Duration::from_secs(60);
 
-/// One kind of shortage, in the words of kubelet: its events' reasons begin with `Node`, its conditions' with `Kubelet`.
+/// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix `Kubelet`.
 struct Pressure {
     condition: &'static str,
     of: fn(&NodePressure) -> bool,
-    /// Reason without its beginning, and message.
+    /// The reason without its prefix, and the message.
     short: (&'static str, &'static str),
     enough: (&'static str, &'static str),
 }
@@ -70,7 +69,7 @@ const PRESSURES: [Pressure; 3] = [
     },
 ];
 
-/// A shortage that began or ended.
+/// A transition of a pressure condition.
 #[derive(Debug, PartialEq, Eq)]
 struct PressureChange {
     short: bool,
@@ -88,7 +87,7 @@ fn pressure_changes(before: NodePressure, now: NodePressure) -> Vec<PressureChan
     changed.map(change).collect()
 }
 
-/// What the objects are made from.
+/// Inputs for the Node and Machine objects.
 pub(crate) struct Registration {
     pub(crate) client: SharedClient,
     pub(crate) clock: Arc<dyn Clock>,
@@ -97,28 +96,28 @@ pub(crate) struct Registration {
     pub(crate) pod_cidr: String,
     /// The machine's public identity key (SubjectPublicKeyInfo, DER).
     pub(crate) identity: Vec<u8>,
-    /// Whether the machine votes now.
+    /// Whether the machine is currently a voter.
     pub(crate) voter: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) machine: MachineStatus,
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
     pub(crate) overlay: OverlayEndpoint,
-    /// What is in the machine's slots, and how far it is with the version that it should have.
+    /// The boot slot contents and upgrade progress.
     pub(crate) os: watch::Receiver<OsStatus>,
-    /// With what its store is encrypted.
+    /// The status of the store's encryption key.
     pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
-    /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
+    /// Labels and taints from hardware and config. Applied only once the config is committed, because the node cannot remove a taint.
     pub(crate) marks: LabelsAndTaints,
     pub(crate) config_stays: watch::Receiver<bool>,
-    /// Whether a cloud's controller-manager completes the Node.
+    /// Whether a cloud-controller-manager initializes the Node.
     pub(crate) in_cloud: bool,
-    /// What is wrong with the machine: a condition each, for as long as it is so.
+    /// The current node problems, each reported as a condition.
     pub(crate) findings: watch::Receiver<Vec<NodeProblem>>,
-    /// The largest packet that reaches its neighbours, while that is less than its link claims.
+    /// The path MTU to peers, if lower than the interface MTU.
     pub(crate) path_mtu: watch::Receiver<Option<u16>>,
 }
 
 impl Registration {
-    /// Keeps the objects true; never returns. `registered` turns true when the Node is Ready in the API.
+    /// Keeps the objects up to date. Sets `registered` once the Node is Ready in the API.
     pub(crate) async fn run(mut self, registered: watch::Sender<bool>) -> ! {
         let mut pressure = NodePressure::default();
         loop {
@@ -147,7 +146,7 @@ impl Registration {
         }
     }
 
-    /// Says on the console and in an event what the node has become short of, or is no longer.
+    /// Reports pressure transitions on the console and as Events.
     async fn tell(&self, before: NodePressure, now: NodePressure) {
         for change in pressure_changes(before, now) {
             if change.short {
@@ -166,7 +165,7 @@ impl Registration {
         let node = ObjectKey::new(resources::NODES, "", self.name.clone());
         let mut want = self.node(facts, &addresses);
         self.ensure(&node, &want).await?;
-        // Before it is Ready, and gets pods that its taints are to keep away.
+        // Apply taints before the Node becomes Ready and receives pods.
         self.mark(&node).await?;
         self.keep_times(&node, &mut want).await?;
         self.update_status(&node, want["status"].take()).await?;
@@ -192,14 +191,14 @@ impl Registration {
         let step = Step::Update { key: key.clone(), subresource: None, object: node };
         match self.client.call(step).await {
             Err(refusal) if refusal.is("Forbidden") || refusal.is("Invalid") => {
-                tracing::warn!("the node has not its labels and taints: {refusal}");
+                tracing::warn!("cannot set the Node's labels and taints: {refusal}");
                 Ok(())
             }
             done => done.map(drop),
         }
     }
 
-    /// Says in the Machine's spec how others reach this node's pods, if it does not say so.
+    /// Updates the overlay endpoint in the Machine's spec if it is out of date.
     async fn publish(&self, key: &ObjectKey, addresses: &[IpAddr]) -> Result<(), ApiError> {
         let Some(mut present) = self.client.get(key).await? else {
             return Err(Status::not_found(&key.resource, &key.name).into());
@@ -213,7 +212,7 @@ impl Registration {
         self.client.call(step).await.map(drop)
     }
 
-    /// Makes the object if it is not there.
+    /// Creates the object if it does not exist.
     async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<(), ApiError> {
         if self.client.get(key).await?.is_some() {
             return Ok(());
@@ -232,7 +231,7 @@ impl Registration {
         };
         keep_extended(&present["status"], &mut status);
         keep_volumes(&present["status"], &mut status);
-        // Of a Machine; `podium_node_storage` writes it.
+        // `podium_node_storage` owns this field of the Machine status.
         if let Some(room) = present["status"].get("room") {
             status["room"] = room.clone();
         }
@@ -248,7 +247,7 @@ impl Registration {
         self.client.call(step).await.map(drop)
     }
 
-    /// A condition that has not changed keeps its times, and so does the boot.
+    /// Preserves the boot time and the timestamps of unchanged conditions.
     async fn keep_times(&self, key: &ObjectKey, want: &mut Value) -> Result<(), ApiError> {
         let Some(present) = self.client.get(key).await? else { return Ok(()) };
         keep_boot(&present["status"], &mut want["status"]);
@@ -366,7 +365,7 @@ impl Registration {
     }
 }
 
-/// Resources that an administrator has written into a node's capacity stay there, and are offered.
+/// Preserves extended resources that an administrator added to the capacity, and makes them allocatable.
 fn keep_extended(present: &Value, status: &mut Value) {
     let all = present["capacity"].as_object().into_iter().flatten();
     for (name, amount) in all.filter(|(name, _)| is_extended(name)) {
@@ -375,7 +374,7 @@ fn keep_extended(present: &Value, status: &mut Value) {
     }
 }
 
-/// Which volumes a node may open the leader says, and which it has open its agent, each when that changes.
+/// Preserves `volumesAttached`, which the leader writes, and `volumesInUse`, which the agent writes.
 fn keep_volumes(present: &Value, status: &mut Value) {
     for field in ["volumesAttached", "volumesInUse"] {
         if let Some(volumes) = present.get(field) {
@@ -384,8 +383,7 @@ fn keep_volumes(present: &Value, status: &mut Value) {
     }
 }
 
-/// The moment of the boot follows from the time now and how long the machine has been up, so it differs a little each time:
-/// what is known stays unless the clock has been set since, or there was another boot.
+/// Preserves `bootedAt` unless the machine rebooted or the clock was set. The value is computed from the uptime, so it jitters.
 fn keep_boot(known: &Value, want: &mut Value) {
     let booted = |status: &Value| status["bootedAt"].as_str()?.parse::<Timestamp>().ok();
     if let (Some(before), Some(now)) = (booted(known), booted(want))
@@ -407,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_boot_is_told_anew_when_it_was_another_or_the_clock_was_set() {
+    fn boot_time_changes_only_after_reboot_or_clock_step() {
         let status = |id: &str, at: &str| json!({"bootID": id, "bootedAt": at});
         let kept = |known: &Value, id: &str, at: &str| {
             let mut want = status(id, at);
@@ -422,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_told() {
+    fn only_pressure_transitions_are_reported() {
         let none = NodePressure::default();
         let disk = NodePressure { disk: true, ..none };
         let told = |before, now| -> Vec<(bool, String)> {

@@ -1,4 +1,4 @@
-//! What the agent reports, written through the API.
+//! API writers for the agent's pod statuses and Events.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use podium_types::kind::resources;
 use podium_types::{EventRecord, ObjectKey, Propagation, Regarding, Step, object};
 use tokio::sync::mpsc;
 
-/// How often a report is joined anew to a status that somebody else has changed meanwhile.
+/// Maximum attempts to merge and write a status on conflict.
 const ATTEMPTS: usize = 5;
-/// Events that wait to be written; a pod that makes more than this at once loses some of them, and nothing else.
+/// Event queue size. Events beyond it are dropped.
 const EVENTS_WAITING_MAX: usize = 1024;
 
 /// Writes pods' statuses.
@@ -30,7 +30,7 @@ impl StatusWriter {
     async fn attempt(&self, pod: &PodRef, ours: &PodStatus) -> Result<(), Attempt> {
         let key = key_of(pod);
         let present = match self.client.get(&key).await {
-            // Another pod has the name now, on another node: nodes read no others' pods.
+            // The name now belongs to a pod on another node, which this node may not read.
             Err(refusal) if refusal.is("Forbidden") => None,
             present => present.map_err(ended)?,
         };
@@ -91,7 +91,7 @@ impl StatusSink for StatusWriter {
                     Ok(()) => return Ok(()),
                 }
             }
-            Err(SinkError::Unavailable("the pod changes too often".to_owned()))
+            Err(SinkError::Unavailable("the status update conflicted repeatedly with other changes to the pod".to_owned()))
         })
     }
 
@@ -149,7 +149,7 @@ impl EventSink for EventWriter {
             component: "kubelet",
         };
         if self.queue.try_send(notice).is_err() {
-            tracing::warn!(%pod, reason = %occurrence.reason, "too many events; this one is not recorded");
+            tracing::warn!(%pod, reason = %occurrence.reason, "the Event queue is full; dropping an Event");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! When a member gets a new key for its log and snapshots: its first as soon as no version that it could go back to minds, the next
-//! after a month, or when its Machine asks for one. The store does the rest; docs/at-rest.md says what that is good for.
+//! Rotation schedule for the store's encryption-at-rest key. The first key is created once every rollback version supports encryption.
+//! Later keys are created monthly or when the Machine requests one. The store performs the rotation; see docs/at-rest.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,20 +17,20 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// What was deleted can be found on a disk for so long at most. A rotation costs a snapshot and one file of the log.
+/// Key lifetime, which bounds how long deleted data is recoverable from a disk. A rotation costs one snapshot and one log file.
 const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The wall clock may be set, so nobody waits for a day of it.
+/// Polling interval. The wall clock can be set, so the task does not sleep until a date.
 const LOOK: Duration = Duration::from_secs(60);
-/// While the store gets rid of a key, which takes it a second or two.
+/// Polling interval while the store retires a key, which takes a second or two.
 const LOOK_SOON: Duration = Duration::from_millis(250);
 
-/// What it is decided by.
+/// Inputs of the rotation decision.
 #[derive(Clone, Copy, Debug, Default)]
 struct RotationInputs {
     key: Option<KeyStatus>,
-    /// The number that an administrator asks for, or 0.
+    /// The key number that an administrator requested, or 0.
     asked: u64,
-    /// Whether the version that runs stays.
+    /// Whether the running version has passed boot assessment.
     blessed: bool,
     /// The feature level that all versions in the machine's slots read, if it has slots.
     slots_read: Option<u32>,
@@ -43,15 +43,15 @@ impl RotationInputs {
             let all_read = self.slots_read.is_some_and(|it| it >= FeatureLevel::ENCRYPTED.0);
             return self.blessed && (all_read || self.asked > 0);
         };
-        // One from the future was made by a clock that was wrong, and would stay until its time.
+        // A future timestamp comes from a wrong clock, and would otherwise postpone rotation.
         let is_old = key.made_seconds.abs_diff(self.now_seconds) >= LIFE.as_secs();
         key.alone && (is_old || key.number < self.asked)
     }
 }
 
-/// Looks after the key of one member.
+/// Rotates the store key of one member.
 pub(crate) struct StoreKeyRotator {
-    /// Of its Machine.
+    /// The name of the member's Machine.
     pub(crate) name: String,
     pub(crate) store: Arc<RaftStore>,
     pub(crate) shelf: watch::Receiver<SlotInventory>,
@@ -60,7 +60,7 @@ pub(crate) struct StoreKeyRotator {
 }
 
 impl StoreKeyRotator {
-    /// Never returns. `told` is for `Machine.status.storeKey`.
+    /// Runs the rotation loop and publishes the value for `Machine.status.storeKey`.
     pub(crate) async fn run(mut self, told: watch::Sender<Option<StoreKey>>) -> ! {
         let own = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
         let mut machines = Informer::new(self.store.clone(), own.clone());
@@ -68,7 +68,7 @@ impl StoreKeyRotator {
             let facts = self.facts(&own);
             if facts.wants_a_key() {
                 match self.store.rotate_key(facts.asked, facts.now_seconds).await {
-                    Ok(()) => tracing::info!("the store is written with a new key from now on"),
+                    Ok(()) => tracing::info!("rotated the store's encryption key"),
                     Err(error) => tracing::warn!("{:#}", anyhow::Error::new(error)),
                 }
             }
@@ -83,7 +83,7 @@ impl StoreKeyRotator {
         }
     }
 
-    /// As its Machine has it.
+    /// The key status for the Machine object.
     pub(crate) fn status(&self) -> Option<StoreKey> {
         let KeyStatus { number, made_seconds, alone } = self.store.key()?;
         let made = i64::try_from(made_seconds).ok().and_then(|it| Timestamp::from_second(it).ok());
@@ -106,8 +106,8 @@ impl StoreKeyRotator {
     }
 }
 
-/// Whether a machine has no other version to go back to. One that was just installed has none, although it is on trial; of one that is
-/// neither blessed nor in a slot, nobody knows.
+/// Whether the machine has no rollback version. True after a fresh install, even during boot assessment. False if unknown, when the version
+/// is neither blessed nor in a slot.
 pub(crate) fn is_the_only_version(slots: &SlotsStatus) -> bool {
     slots.other.is_none() && (slots.blessed || slots.partition.is_some())
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_was_just_installed_encrypts_from_its_start_and_an_upgraded_one_does_not() {
+    fn fresh_install_encrypts_immediately_but_upgrade_does_not() {
         let new = SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() };
         assert!(is_the_only_version(&new));
         assert!(is_the_only_version(&SlotsStatus { blessed: true, ..SlotsStatus::default() }));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_key_waits_for_the_version_before_to_go_or_for_a_word_and_never_comes_on_trial() {
+    fn first_key_needs_blessed_boot_and_compatible_slots_or_request() {
         for (blessed, slots_read, asked, wanted) in [
             (true, Some(3), 0, true),
             (true, Some(2), 0, false),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_followed_by_another_when_it_is_old_or_a_higher_one_is_asked_for() {
+    fn key_rotates_when_old_or_when_higher_number_is_requested() {
         let key = KeyStatus { number: 4, made_seconds: 100 * 86_400, alone: true };
         let wants = |key, asked, day: u64| {
             RotationInputs {

@@ -1,7 +1,7 @@
-//! Pods' streams for the API: logs, programs run in them, and connections to their ports, on this node or on another.
+//! Pod streams for the API server (the counterpart of the kubelet API): logs, exec, attach and port forwarding on any node.
 //!
-//! A voter's API asks [`Streams`], which turns to the agent of this process ([`local`]) or to the pod's node, over
-//! `podium-streams/1` ([`remote`] asks, [`serve`] answers, [`wire`] is what they say).
+//! A voter's API server calls [`Streams`], which uses the agent in this process ([`local`]) or the pod's node over `podium-streams/1`.
+//! [`remote`] is the client, [`serve`] the server and [`wire`] the message format.
 
 #[cfg(test)]
 mod golden;

@@ -1,17 +1,16 @@
-//! What a node finds out about its own machine that slows or breaks things without stopping them.
+//! Node problem detector (the counterpart of Kubernetes' node-problem-detector). Finds faults that degrade a machine without stopping it.
 //!
 //! ```text
-//!  echo ── datagrams to a few other machines ─┬─► clock     ClockSkewed
-//!                                             └─► path      MTUTooLarge
-//!  what the kernel counts of STATE's disk ──────► disk      DiskSlow
-//!  the same, and what the store was told ───────► failing   DiskFailing
-//!  the PCI bus ─────────────────────────────────► devices   DriverMissing
-//!  the name server; PID 1 ──────────────────────► hearsay   NameserversSilent, ConfigRefused
+//!  UDP echo probes to a few peers ──┬─► clock_skew       ClockSkewed
+//!                                   └─► path_mtu         MTUTooLarge
+//!  I/O counters of the STATE disk ────► slow_disk        DiskSlow
+//!  I/O counters and store errors ─────► failing_disk     DiskFailing
+//!  PCI bus ───────────────────────────► missing_drivers  DriverMissing
+//!  DNS server and PID 1 ──────────────► dns_and_init     NameserversSilent, ConfigRefused
 //! ```
 //!
-//! Each is a condition of the Node while it is true (`podium_node::registration`), and a line on the console when it begins and ends. A
-//! finding keeps its words while it lasts, so nothing is written in between. None has a say in whether the node is Ready, and none
-//! becomes a taint. What to do about them is said by `podium why`.
+//! Each active problem is a Node condition (`podium_node::registration`), and is logged on the console when it starts and ends. Its message
+//! stays constant, which avoids further writes. Problems do not affect readiness or add taints. `podium why` suggests remedies.
 
 mod clock_skew;
 mod dns_and_init;
@@ -38,43 +37,43 @@ use missing_drivers::Bus;
 pub use peer_probes::ProbePeers;
 use slow_disk::DiskStatsReader;
 
-/// Between two looks. All that is found takes a few of them, and is to be told within ten seconds.
+/// Check interval. Detection takes several checks and should complete within ten seconds.
 const LOOK: Duration = Duration::from_secs(1);
-/// By then a driver has been loaded for what was plugged in, and a name server that answers again means it.
+/// Identical results needed to change state. Allows for a hotplugged device's driver to load and for a nameserver's recovery to prove
+/// stable.
 const LOOKS_ALIKE: u32 = 4;
 
-/// Something that is wrong.
+/// A detected problem, reported as a Node condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeProblem {
     /// The type of the Node's condition.
     pub condition: &'static str,
-    /// Its reason.
+    /// The condition's reason.
     pub reason: &'static str,
-    /// With figures and names.
+    /// The condition's message, with measured values and names.
     pub message: String,
 }
 
-/// Where a node looks.
+/// The problem detector and its inputs.
 pub struct ProblemDetector {
-    /// How much slower than usual the machine is.
+    /// The timing factor for slow machines.
     pub factor: u32,
-    /// Other machines.
+    /// Clock and MTU probes of other machines.
     pub neighbours: ProbePeers,
-    /// The partition of STATE, as `/dev/vda2`, and a file on it that may be written.
+    /// The STATE partition, such as `/dev/vda2`, and a scratch file on it.
     pub state: (String, PathBuf),
-    /// What its name server has seen.
+    /// Statistics of the node's DNS server.
     pub dns: Arc<podium_dns::DnsStats>,
-    /// What PID 1 says of the config.
+    /// The config status from PID 1.
     pub config: watch::Receiver<ConfigStatus>,
-    /// Knows whether the disk is full.
+    /// Source of the disk pressure state.
     pub agent: Agent,
-    /// Its own copy of the store, if it has one.
+    /// The local store replica, if any.
     pub store: Option<Arc<RaftStore>>,
 }
 
 impl ProblemDetector {
-    /// Looks again and again; never returns. `found` also stirs when the disk fills or has room again, of which the Node tells by
-    /// itself when it is looked at.
+    /// Runs the checks forever. Also notifies `found` when disk pressure changes, to trigger a Node status update.
     pub fn run(mut self, found: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut ticks = interval(LOOK.saturating_mul(self.factor));
@@ -123,7 +122,7 @@ fn say(before: &[NodeProblem], now: &[NodeProblem]) {
     }
 }
 
-/// Believes what is seen when it has been the same [`LOOKS_ALIKE`] times in a row.
+/// Debounces a result until it is identical [`LOOKS_ALIKE`] times in a row.
 #[derive(Debug, Default)]
 struct Debounced {
     believed: Option<NodeProblem>,
@@ -141,7 +140,7 @@ impl Debounced {
         self.believed.clone()
     }
 
-    /// The same for what another has made sure of: that it begins is believed at once.
+    /// Observes a result that its source has already confirmed, so a new problem is accepted immediately.
     fn hear(&mut self, heard: Option<NodeProblem>) -> Option<NodeProblem> {
         if self.believed.is_none() {
             self.believed.clone_from(&heard);
@@ -155,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_and_goes_is_not_believed_either_way() {
+    fn flapping_result_does_not_change_debounced_state() {
         let finding = NodeProblem { condition: "A", reason: "B", message: String::new() };
         let mut steady = Debounced::default();
         let mut see = |seen: char| steady.see((seen == 'x').then(|| finding.clone())).is_some();

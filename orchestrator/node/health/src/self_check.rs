@@ -1,8 +1,8 @@
-//! Whether this node does all that it is there for. PID 1 keeps a new version of the operating system only if it does; and a node
-//! that does not even say how it is, hangs.
+//! Node self-check for boot assessment and the watchdog. PID 1 keeps a new OS version only if the check passes, and treats a node that
+//! stops reporting as hung.
 //!
-//! It is looked at as others see it: by a read of the store, a request to the API, a question for a name. What is told of it is
-//! [`podium_init::protocol::Health`], at every look, whether it is news or not.
+//! The check acts like a client: it reads the store, calls the API and sends a DNS query. Every check reports a
+//! [`podium_init::protocol::Health`], even if unchanged.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -31,94 +31,94 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// Between two looks while a version is on trial: a short break is to be seen…
+/// Check interval during boot assessment, short enough to catch brief outages.
 const TRIAL: Duration = Duration::from_secs(2);
-/// …and when it is blessed.
+/// Check interval once the version is blessed.
 const USUAL: Duration = Duration::from_secs(10);
-/// What does not answer within this does not answer. All is asked at the same time, so that PID 1 is told often enough.
+/// Timeout per probe. Probes run concurrently, so that PID 1 gets reports often enough.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Every server of the API has a certificate for this name.
+/// A name that is in every API server's certificate.
 const API_NAME: &str = "kubernetes";
 
-/// What is seen of the node.
+/// The results of one self-check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HealthSignals {
-    /// It has the cluster's state as it is now.
+    /// The node's copy of the cluster state is current.
     caught_up: bool,
-    /// The kernel does what Services say.
+    /// Services are programmed in the kernel.
     programmed: bool,
-    /// The kernel can lead packets to other nodes' pods.
+    /// The kernel can route packets to pods on other nodes.
     overlay: bool,
-    /// The API answers at this machine's address.
+    /// The API responds at this machine's address.
     api: bool,
-    /// The cluster's names are answered.
+    /// Cluster DNS resolves names.
     names: bool,
-    /// Its Node is Ready.
+    /// The Node is Ready.
     ready: bool,
-    /// Members of the store answer, and nobody leads any of them.
+    /// Store members respond, but none has a leader.
     leaderless: bool,
 }
 
-/// Names the first thing that is missing.
+/// Derives the health from the first failed check.
 fn judge(signs: &HealthSignals) -> Health {
     let wanted = [
-        (signs.caught_up, "it does not have the cluster's state"),
-        (signs.programmed, "its data path is not programmed"),
-        (signs.overlay, "there is no way to other nodes' pods"),
+        (signs.caught_up, "the node has not synced the cluster state"),
+        (signs.programmed, "the node's data path is not programmed"),
+        (signs.overlay, "there is no route to pods on other nodes"),
         (signs.api, "the API does not answer"),
-        (signs.names, "the cluster's names are not answered"),
-        (signs.ready, "its Node is not Ready"),
+        (signs.names, "cluster DNS does not respond"),
+        (signs.ready, "the Node is not Ready"),
     ];
     match wanted.into_iter().find(|(there, _)| !there) {
         None => Health::Serving,
         Some((_, what)) if signs.leaderless => {
-            Health::Leaderless(format!("{what}, and nobody leads the cluster"))
+            Health::Leaderless(format!("{what}, and the cluster has no leader"))
         }
         Some((_, what)) => Health::Lacking(what.to_owned()),
     }
 }
 
-/// Where to look, as far as the node has come.
+/// The components to check, filled in as startup progresses.
 #[derive(Default)]
 pub struct HealthCheck {
-    /// On a member of the store, which may wait for a leader before it has any other part.
+    /// Set on a store member, which may wait for a leader before other components start.
     pub store: OnceLock<Arc<RaftStore>>,
-    /// When all parts run.
+    /// Set when all components are running.
     pub parts: OnceLock<HealthSources>,
-    /// The cluster's machines, from then on.
+    /// The machine directory, set when all components are running.
     pub directory: OnceLock<watch::Receiver<MachineDirectory>>,
-    /// Whom this node hears, likewise.
+    /// The heartbeat table, set when all components are running.
     pub board: OnceLock<Arc<podium_uplink::heartbeat::HeartbeatTable>>,
 }
 
-/// The parts of a node, for who looks at them.
+/// The node components that the self-check probes.
 pub struct HealthSources {
     /// The node's name.
     pub name: String,
-    /// What it has of the cluster's state.
+    /// The node's view of the cluster state.
     pub state: Arc<dyn StoreHandle>,
-    /// That state on a worker.
+    /// On a worker, the watch cache that backs `state`.
     pub mirror: Option<WatchCache>,
-    /// The API, as its own parts use it.
+    /// The node's internal API client.
     pub client: SharedClient,
-    /// How far its service table is.
+    /// The revision programmed into the service table.
     pub progress: Arc<DrainProgress>,
-    /// Whether the kernel can lead packets to other nodes' pods.
+    /// Whether the kernel can route packets to pods on other nodes.
     pub overlay: watch::Receiver<bool>,
-    /// The API, as clients use it.
+    /// Probes the API as an external client.
     pub api: ApiProbe,
-    /// Where the cluster's names are answered.
+    /// The cluster DNS address.
     pub names: SocketAddr,
 }
 
-/// The API at this machine's own address.
+/// Probes the API at this machine's own address.
 pub struct ApiProbe {
     published: watch::Receiver<PublishedKeys>,
     addresses: watch::Receiver<Vec<IpAddr>>,
     port: u16,
 }
 
-/// Looks again and again, and tells what it sees; never returns.
+/// Runs the self-check forever and publishes every result.
 pub fn run(
     checkup: Arc<HealthCheck>,
     slots: watch::Receiver<SlotsStatus>,
@@ -177,7 +177,7 @@ impl HealthSources {
         }
     }
 
-    /// The cluster's state, if it is known to be as it is now.
+    /// The cluster state, if known to be current.
     async fn view(&self) -> Option<View> {
         match &self.mirror {
             Some(mirror) => mirror.is_followed().then(|| mirror.local()),
@@ -185,7 +185,7 @@ impl HealthSources {
         }
     }
 
-    /// Whether a voter says that nothing can be written: a write that would change nothing is asked for.
+    /// Sends a no-op write to find out whether a voter reports that there is no leader.
     async fn voters_are_leaderless(&self, patience: Duration) -> bool {
         let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
         let step = Step::Patch { key, subresource: Some("status"), patch: json!({}) };
@@ -194,7 +194,7 @@ impl HealthSources {
     }
 }
 
-/// Whether the service table holds the last change of what it is made of. It has no table before it has caught up.
+/// Whether the service table includes the latest Service and EndpointSlice changes. There is no table before the initial sync.
 fn is_programmed(view: &View, programmed: u64) -> bool {
     let prefixes = [resources::SERVICES, resources::ENDPOINT_SLICES];
     let prefixes = prefixes.map(|resource| ObjectKey::prefix(&resource, None));
@@ -204,7 +204,7 @@ fn is_programmed(view: &View, programmed: u64) -> bool {
 }
 
 impl ApiProbe {
-    /// Its servers' certificates are by the authority that is published.
+    /// Creates a probe that verifies the server against the published CA.
     pub fn new(
         published: watch::Receiver<PublishedKeys>,
         addresses: watch::Receiver<Vec<IpAddr>>,
@@ -240,11 +240,11 @@ impl ApiProbe {
     }
 }
 
-/// The head of a question (RFC 1035, 4.1.1): an id, recursion desired, one question.
+/// DNS query header (RFC 1035, 4.1.1): an ID, recursion desired, one question.
 const QUESTION: [u8; 12] = [b'p', b'o', 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
 const API_SERVICE: [&str; 5] = ["kubernetes", "default", "svc", "cluster", "local"];
 
-/// Asks for the API's Service.
+/// Resolves the `kubernetes` Service.
 async fn names_answer(server: SocketAddr) -> io::Result<bool> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
     socket.connect(server).await?;
@@ -260,12 +260,12 @@ fn question(labels: &[&str]) -> Vec<u8> {
         bytes.push(label.len() as u8);
         bytes.extend_from_slice(label.as_bytes());
     }
-    // The name's end; an address of the Internet.
+    // Root label, type A, class IN.
     bytes.extend_from_slice(&[0, 0, 1, 0, 1]);
     bytes
 }
 
-/// Whether this is an answer to the question, without an error and with a record.
+/// Whether this is a successful response to the query with at least one record.
 fn is_answered(answer: &[u8]) -> bool {
     match answer {
         [one, two, flags, code, _, _, records @ ..] if records.len() >= 6 => {
@@ -298,19 +298,19 @@ mod tests {
     };
 
     #[test]
-    fn first_thing_that_is_missing_is_named_and_who_could_help_decides_what_it_means() {
+    fn health_reports_first_failure_and_distinguishes_leaderless() {
         let lacking = |what: &str| Health::Lacking(what.to_owned());
-        let leaderless = "it does not have the cluster's state, and nobody leads the cluster";
+        let leaderless = "the node has not synced the cluster state, and the cluster has no leader";
         for (signs, health) in [
             (SERVING, Health::Serving),
-            (HealthSignals::default(), lacking("it does not have the cluster's state")),
+            (HealthSignals::default(), lacking("the node has not synced the cluster state")),
             (
                 HealthSignals { programmed: false, api: false, ..SERVING },
-                lacking("its data path is not programmed"),
+                lacking("the node's data path is not programmed"),
             ),
             (
                 HealthSignals { overlay: false, ready: false, ..SERVING },
-                lacking("there is no way to other nodes' pods"),
+                lacking("there is no route to pods on other nodes"),
             ),
             (
                 HealthSignals { api: false, names: false, ..SERVING },
@@ -318,9 +318,9 @@ mod tests {
             ),
             (
                 HealthSignals { names: false, ready: false, ..SERVING },
-                lacking("the cluster's names are not answered"),
+                lacking("cluster DNS does not respond"),
             ),
-            (HealthSignals { ready: false, ..SERVING }, lacking("its Node is not Ready")),
+            (HealthSignals { ready: false, ..SERVING }, lacking("the Node is not Ready")),
             (
                 HealthSignals { leaderless: true, ..HealthSignals::default() },
                 Health::Leaderless(leaderless.to_owned()),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_are_answered_when_there_is_a_record() {
+    async fn dns_check_requires_an_answer_record() {
         let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let address = server.local_addr().expect("an address");
         for (flags, code, records, answered) in [
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn api_answers_when_it_is_ready_and_known_by_the_authority() {
+    async fn api_probe_requires_readiness_and_trusted_certificate() {
         let authority =
             Arc::new(CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made"));
         let own = IpAddr::from(Ipv4Addr::LOCALHOST);
@@ -423,7 +423,7 @@ mod tests {
                 stream.flush().await.expect("sent");
             }
             let (stream, _) = listener.accept().await.expect("a client");
-            // The client ends it, as it does not know the authority.
+            // The client aborts because it does not trust the CA.
             let _ = acceptor.accept(stream).await;
         });
         let addresses = watch::channel(vec![own]).1;

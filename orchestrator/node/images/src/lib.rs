@@ -1,4 +1,4 @@
-//! The agent's view of this machine's images, and room for them.
+//! Image service for the node agent: pulls, lookups and image garbage collection (as in the kubelet).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -22,9 +22,9 @@ use podium_types::Severity;
 
 pub use peer_to_peer_pull::PeerSelector;
 
-/// How often the disk is looked at: a few pulls side by side fill the rest of a small one in minutes.
+/// Image GC interval. A few concurrent pulls can fill a small disk in minutes.
 const LOOK: Duration = Duration::from_secs(60);
-/// The same when deleting images did not help, which a person has to hear of but not each minute.
+/// Image GC interval after a failed collection, which limits repeated warnings.
 const LOOK_AGAIN: Duration = Duration::from_secs(300);
 
 /// The images of this machine.
@@ -66,7 +66,7 @@ impl ImageStore for LocalImages {
                 if found.is_empty() { vec![None] } else { found.iter().map(Some).collect() };
             let mut last: Option<PullError> = None;
             for attempt in attempts {
-                // What needs a pod's Secret is for the nodes of that pod alone.
+                // Images that need a pull secret are not shared between peers.
                 let image = if attempt.is_some() {
                     self.images.pull(&reference, &Platform::host(), attempt).await
                 } else {
@@ -112,7 +112,7 @@ impl ImageStore for LocalImages {
     }
 }
 
-/// Deletes images that no pod uses when their disk fills.
+/// Image garbage collector: deletes unused images when their disk fills up.
 pub struct ImageCollection {
     pub images: Images,
     pub agent: Agent,
@@ -123,7 +123,7 @@ pub struct ImageCollection {
 }
 
 impl ImageCollection {
-    /// Goes on for as long as the node runs.
+    /// Runs garbage collection for the lifetime of the node.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let agent = self.agent.clone();
@@ -151,7 +151,7 @@ impl ImageCollection {
     }
 }
 
-/// What is to be told of a look at the disk, with kubelet's reasons.
+/// The Event for a failed collection, with the kubelet's reasons.
 fn trouble(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
     match seen {
         Ok(None) => None,

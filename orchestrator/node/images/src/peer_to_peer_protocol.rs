@@ -1,7 +1,7 @@
-//! `podium-image/1`: one machine gives another the image in one of its slots, or a layer of a container's image.
+//! Peer-to-peer image protocol (`podium-image/1`): transfers an OS image from a boot slot, or a container image layer.
 //!
-//! An [`BlobRequest`] and an [`BlobResponse`], postcard in frames; then the file as it is. Whoever gets it compares it with its digest, so it does
-//! not matter which machine it is, nor whether the slot is written to meanwhile.
+//! A [`BlobRequest`] and a [`BlobResponse`] in framed postcard are followed by the raw file. The receiver verifies the digest, so it need
+//! not trust the sender, and concurrent writes to the slot are harmless.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -12,38 +12,38 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// What is read of a slot, and sent, at once.
+/// The chunk size for reading and sending.
 pub const PIECE_BYTES: usize = 128 * 1024;
 const FRAME_BYTES: usize = 1024;
-/// How long the other end may take for a frame, or to take a piece.
+/// Timeout for one frame or chunk.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Pieces that were read and not sent yet.
+/// Maximum chunks read but not yet sent.
 const PIECES_WAITING: usize = 2;
 
-/// The order of fields is the format.
+/// The field order defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct BlobRequest {
     /// `sha256:…`
     digest: String,
 }
 
-/// The order of variants and fields is the format.
+/// The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum BlobResponse {
-    /// So many bytes follow.
+    /// The blob follows, with this length.
     Here {
         bytes: u64,
     },
     NotHere,
 }
 
-/// A file to give.
+/// A file to serve.
 pub struct LocalBlob<R> {
     pub bytes: u64,
     pub file: R,
 }
 
-/// Asks for an image; gives its length, and the session, on which it comes.
+/// Requests a blob. Returns its length and the session to read it from.
 pub async fn ask<S>(mut session: S, digest: &str) -> Result<(u64, S), String>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -54,11 +54,11 @@ where
     };
     match asked.await.map_err(|error: FrameError| error.to_string())? {
         BlobResponse::Here { bytes } => Ok((bytes, session)),
-        BlobResponse::NotHere => Err("it does not have it, or gives it to others".to_owned()),
+        BlobResponse::NotHere => Err("the peer does not have the image or is busy serving other peers".to_owned()),
     }
 }
 
-/// Gives an image, if `find` has it.
+/// Serves a blob if `find` returns it.
 pub async fn serve<S, R, F>(
     mut session: S,
     find: impl FnOnce(String) -> F,
@@ -81,12 +81,12 @@ where
     }
     reading.await.map_err(io::Error::from)??;
     session.flush().await?;
-    // The other end counts bytes; that nothing more comes is for TLS to say.
+    // The receiver counts bytes. The TLS shutdown signals the end of the stream.
     session.shutdown().await?;
     Ok(())
 }
 
-/// Blocks. Ends early when nobody takes the pieces any more.
+/// Reads the file in chunks. Blocks, and stops early if the receiver is dropped.
 fn read(mut file: impl Read, pieces: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
     loop {
         let mut piece = Vec::with_capacity(PIECE_BYTES);
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn image_is_given_to_who_names_its_digest() {
+    async fn blob_is_served_by_digest() {
         let content: Vec<u8> = (0..3 * PIECE_BYTES + 5).map(|at| (at % 251) as u8).collect();
         for (digest, has_it) in [("sha256:1", true), ("sha256:2", false)] {
             let (here, there) = duplex(4096);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_stays_as_it_is() {
+    fn blob_protocol_encoding_is_stable() {
         let bytes = |value: &BlobResponse| postcard::to_stdvec(value).expect("bytes");
         let ask = BlobRequest { digest: "ab".to_owned() };
         assert_eq!(postcard::to_stdvec(&ask).expect("bytes"), [2, b'a', b'b']);

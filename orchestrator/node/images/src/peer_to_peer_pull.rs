@@ -1,4 +1,4 @@
-//! Which other machines are asked for the layers of an image: a few of those whose Node lists it.
+//! Peer selection for peer-to-peer image pulls: a few of the nodes whose status lists the image.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use tokio::time::timeout;
 
 use crate::peer_to_peer_protocol;
 
-/// A voter that takes longer keeps no pull waiting.
+/// Timeout for querying a voter, so that a slow voter does not delay pulls.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The other machines.
+/// Selects the peers to fetch layers from.
 pub struct PeerSelector {
     /// This machine's name.
     pub name: String,
@@ -31,7 +31,7 @@ pub struct PeerSelector {
 }
 
 impl PeerSelector {
-    /// A worker that holds only digests of the others asks a voter.
+    /// Returns peers that have the image. A worker that caches only trimmed Nodes queries a voter.
     pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn LayerPeer>> {
         let image = image.to_string();
         let mut names = lenders(&self.state.local(), &self.name, &image);

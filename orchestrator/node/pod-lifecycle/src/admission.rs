@@ -1,35 +1,33 @@
-//! Whether this node takes a pod that was bound to it.
+//! Node-level pod admission (the kubelet's admission checks).
 //!
-//! The scheduler has looked already; this is the node's own look, since its bookkeeping is the one that counts and
-//! since a pod may name its node without asking the scheduler.
+//! The node repeats the scheduler's checks, because its own accounting is authoritative and setting `nodeName` bypasses the scheduler.
 
 use podium_types::k8s::api::core::v1::{Pod, PodSpec};
 use podium_types::requirements::is_extended;
 
 use crate::resources::{Resources, Usage, host_ports, pod_requests};
 
-/// Why a pod failed as a whole: `reason` and `message` of its status.
+/// The `reason` and `message` in the status of a failed pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     /// One CamelCase word.
     pub reason: String,
-    /// The sentence for people.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// What the node has and what its other pods take.
+/// The node's allocatable resources and their use by other pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeAllocatable {
-    /// What the node offers to pods.
     pub allocatable: Resources,
-    /// What all its other pods that are not at their end take.
+    /// Usage by all other pods that have not terminated.
     pub used: Usage,
 }
 
-/// Takes the pod or says why not.
+/// Admits or rejects a pod.
 ///
 /// # Errors
-/// The first of: too little of a resource, a host port that is taken.
+/// Rejects the pod for insufficient resources, or otherwise for a host port conflict.
 pub fn admit(pod: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
     let Some(spec) = &pod.spec else { return Ok(()) };
     fits(pod, room)?;
@@ -60,7 +58,8 @@ pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -
     }
 }
 
-/// The API, peers, the overlay's two kinds, and DHCP. A machine that led one of them to a pod could not even be told to end that pod.
+/// Ports of the API, the peer protocols, both overlay types and DHCP. Forwarding one to a pod could cut off the node, so that even the
+/// pod's deletion would not reach it.
 const MACHINE_PORTS: [(&str, i32); 6] =
     [("TCP", 6443), ("TCP", 6444), ("UDP", 6444), ("UDP", 51820), ("UDP", 4789), ("UDP", 68)];
 
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_that_does_not_fit_is_refused_with_the_resource_it_lacks() {
+    fn admission_rejection_names_the_insufficient_resource() {
         let half =
             pod(json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "600m"}}}]}));
         assert_eq!(admit(&half, &room(&[])), Ok(()));
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_beyond_the_nodes_number_is_refused() {
+    fn pod_beyond_max_pods_is_rejected() {
         let small = pod(json!({"containers": [{"name": "c"}]}));
         let refusal = admit(&small, &room(&[small.clone(), small.clone(), small.clone()]))
             .expect_err("a fourth pod");
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn taken_host_port_is_refused() {
+    fn conflicting_host_port_is_rejected() {
         let web = pod(
             json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]}),
         );
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn host_port_is_taken_by_address_and_protocol_and_the_machine_keeps_its_own() {
+    fn host_ports_conflict_by_ip_and_protocol_or_if_reserved() {
         let with = |number: i32, address: &str, protocol: &str| {
             let port = json!({"containerPort": 80, "hostPort": number, "hostIP": address, "protocol": protocol});
             pod(json!({"containers": [{"name": "c", "ports": [port]}]}))

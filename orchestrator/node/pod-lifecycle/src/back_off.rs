@@ -1,8 +1,7 @@
-//! Delays that double: before a crashed container starts again, before an image is pulled again, before a setup step
-//! is tried again.
+//! Exponential backoff for container restarts (CrashLoopBackOff), image pulls (ImagePullBackOff) and setup steps.
 //!
-//! The rule is kubelet's: the first failure has no history and so no delay of its own kind; each further one within
-//! the memory of the last doubles the delay up to a limit; a long time without failure forgets it.
+//! As in the kubelet, the first failure has no delay. Each further failure doubles the delay up to a limit, and a long period without
+//! failures resets it.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ pub(super) struct Bounds {
 }
 
 impl Bounds {
-    /// Those of a pod's crashed containers: what its annotations say, and [`RESTART`] as far as that agrees with them.
+    /// The restart backoff bounds from the pod's annotations, with defaults from [`RESTART`] where they are compatible.
     pub(super) fn of_crashes(pod: &Pod) -> Self {
         let said = |key: &str| restart_delay::parse(pod.metadata.annotations.as_ref()?.get(key)?);
         let first = said(restart_delay::FIRST).unwrap_or(RESTART.first);
@@ -28,19 +27,19 @@ impl Bounds {
     }
 }
 
-/// A container that has run so long did not fail for how it is set up; and one start in this time is no load for its node.
+/// Run time after which a crash is not attributed to misconfiguration. One start per such period is a negligible load.
 pub(super) const RAN_WELL: Duration = Duration::from_secs(60);
 
-/// Restart of a crashed container and pull of an image: ten seconds spare a registry and a node, five minutes is as
-/// long as a person will wait for a repair to be noticed. Both are what users of Kubernetes know.
+/// Backoff for container restarts and image pulls, as in Kubernetes. Ten seconds protect the registry and the node, and five minutes bound
+/// the wait after a fix.
 pub(super) const RESTART: Bounds =
     Bounds { first: Duration::from_secs(10), longest: Duration::from_secs(300) };
 
-/// Steps of the pod's setup and teardown: mostly waiting for something local that is about to be there.
+/// Backoff for pod setup and teardown steps, which mostly wait for something local and imminent.
 pub(super) const SETUP: Bounds =
     Bounds { first: Duration::from_millis(500), longest: Duration::from_secs(60) };
 
-/// The delay that applies now, if there was a failure that is not forgotten.
+/// Backoff state: the current delay, if there was a recent failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BackOff {
     bounds: Bounds,
@@ -54,12 +53,12 @@ impl BackOff {
         Self { bounds, current: None }
     }
 
-    /// Goes on from a delay that was last raised at this time.
+    /// Restores a delay that was last increased at `raised_at`.
     pub(super) fn resume(&mut self, delay: Duration, raised_at: Duration) {
         self.current = Some((delay.min(self.bounds.longest), raised_at));
     }
 
-    /// Until when to wait after a failure at `failed_at`; `None` means not at all.
+    /// The retry time after a failure at `failed_at`. `None` means immediately.
     #[must_use]
     pub(super) fn wait_until(&self, failed_at: Duration) -> Option<Duration> {
         let (delay, raised_at) = self.current?;
@@ -70,7 +69,7 @@ impl BackOff {
         }
     }
 
-    /// Notes that the next attempt begins now: the delay after it is one step longer.
+    /// Records a new attempt and increases the next delay.
     pub(super) fn raise(&mut self, failed_at: Duration, now: Duration) {
         let delay = match self.current {
             Some((delay, raised_at)) if !self.forgotten(failed_at, raised_at) => {
@@ -81,18 +80,18 @@ impl BackOff {
         self.current = Some((delay, now));
     }
 
-    /// Notes that an attempt begins now after one that ran well: delays start again, from a tenth of the first.
+    /// Records an attempt after a healthy run. Delays restart from a tenth of the initial delay.
     pub(super) fn forgive(&mut self, now: Duration) {
         self.current = Some((Duration::from_secs(self.bounds.first.as_secs().div_ceil(10)), now));
     }
 
-    /// Goes on within other bounds.
+    /// Changes the bounds.
     pub(super) fn bound(&mut self, bounds: Bounds) {
         self.bounds = bounds;
         self.current = self.current.map(|(delay, at)| (delay.min(bounds.longest), at));
     }
 
-    /// Forgets all failures.
+    /// Resets the backoff.
     pub(super) fn reset(&mut self) {
         self.current = None;
     }
@@ -103,7 +102,7 @@ impl BackOff {
         self.current
     }
 
-    /// A failure counts as a first one when the last was longer ago than twice the longest delay, and than two good runs.
+    /// Whether the backoff has expired: more than twice the longer of the maximum delay and the healthy run time has passed.
     fn forgotten(&self, failed_at: Duration, raised_at: Duration) -> bool {
         failed_at.saturating_sub(raised_at) > self.bounds.longest.max(RAN_WELL).saturating_mul(2)
     }
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_minutes_without_a_crash_forget_the_delay() {
+    fn backoff_resets_after_ten_minutes_without_a_crash() {
         let mut back_off = BackOff::new(RESTART);
         back_off.raise(seconds(0), seconds(0));
         back_off.raise(seconds(0), seconds(10));

@@ -1,4 +1,4 @@
-//! The conditions of a pod that its node owns.
+//! Pod conditions owned by the node (the kubelet's pod conditions).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use super::{Intent, PodLifecycle, Stage};
 pub(super) const OWNED: [&str; 4] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
 
-/// Since when each condition is what it is.
+/// The status and `lastTransitionTime` of each condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Transitions(BTreeMap<String, (String, Timestamp)>);
 
@@ -32,7 +32,7 @@ impl Transitions {
         Self(known.collect())
     }
 
-    /// The time of the last change, which is now if the status differs from what is noted.
+    /// Returns the last transition time, updating it if the status changed.
     fn since(&mut self, type_: &str, status: &str, now: Now) -> Timestamp {
         match self.0.get(type_) {
             Some((known, since)) if known == status => *since,
@@ -44,7 +44,7 @@ impl Transitions {
     }
 }
 
-/// What a condition says.
+/// The status, reason and message of a condition.
 pub(super) struct ConditionState {
     holds: bool,
     reason: Option<String>,
@@ -94,7 +94,7 @@ impl PodLifecycle {
             .collect()
     }
 
-    /// The pod serves, as its `Ready` condition says.
+    /// Whether the pod's `Ready` condition is true.
     pub(super) fn is_ready(&self) -> bool {
         self.find_ready().holds
     }
@@ -139,7 +139,7 @@ impl PodLifecycle {
         if !containers.holds {
             return containers;
         }
-        // Of a pod that is deleted, its object says that it leaves its Services. Of others, nothing else does.
+        // A deleted pod leaves its Services through its deletion timestamp. Other stopping pods must become unready.
         if matches!(self.stage, Stage::Stopping(_)) && self.intent < Intent::Delete {
             return ConditionState::no("PodStopping", None);
         }
@@ -151,7 +151,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The readiness gates that do not let the pod be ready, in words.
+    /// Messages for the unsatisfied readiness gates.
     fn open_gates(&self) -> impl Iterator<Item = String> {
         let gates =
             self.spec().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! One container of a pod: its state, its attempts, its history.
+//! Container state machine: state, attempts and history of one container in a pod.
 //!
 //! ```text
 //!                ┌──────────────── end of the delay ───────────────┐
@@ -14,7 +14,7 @@
 //!                                  Done      Waiting, at once or by way of CrashLoop
 //! ```
 //!
-//! Within one attempt a container only moves forward; an attempt's number is used once.
+//! Within one attempt, a container only moves forward. Attempt numbers are never reused.
 
 use std::time::Duration;
 
@@ -28,29 +28,29 @@ use super::probe::Probes;
 use super::record::{ContainerRecord, Termination};
 use super::resources::ContainerRole;
 
-/// An instance whose process runs.
+/// A running container instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RunningInstance {
     pub(super) attempt: u32,
     pub(super) started_at: Timestamp,
 }
 
-/// Why a running instance is stopped.
+/// The reason for stopping a running instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopCause {
-    /// The pod ends.
+    /// The pod is terminating.
     Pod,
-    /// A probe said so.
+    /// A probe failed.
     Probe(ProbeKind),
-    /// Its postStart hook failed.
+    /// The postStart hook failed.
     PostStart,
-    /// Its image in the spec is another one now.
+    /// The image in the spec changed.
     Definition,
-    /// It gets another size, and has to start anew for that.
+    /// A resize requires a restart.
     Resize,
 }
 
-/// How far the stop of an instance is.
+/// The progress of stopping an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopStep {
     /// The preStop hook runs, until the deadline at the latest.
@@ -63,30 +63,29 @@ pub(super) enum StopStep {
     Killed { again_at: Duration },
 }
 
-/// Where a container stands.
+/// The state of a container.
 #[derive(Debug, Clone)]
 pub(super) enum State {
-    /// Not its turn yet.
+    /// Not yet eligible to start.
     Waiting,
-    /// Asked whether the image is here.
+    /// Checking whether the image is present.
     Inspecting,
-    /// Asked for the image.
+    /// Pulling the image.
     Pulling,
-    /// The image could not be had; shown until this time.
+    /// The pull failed. The error is shown until `until`.
     PullFailed { reason: &'static str, message: String, until: Duration },
     /// Waiting to pull again.
     PullBackOff { message: String, retry_at: Duration },
-    /// The image is here; an earlier container is being started.
+    /// The image is present. Waiting for an earlier container to start.
     Fetched,
-    /// Handed to the runtime, or to be handed to it again by a restarted node program.
+    /// Submitted to the runtime, or due to be resubmitted after a node process restart.
     Starting { attempt: u32, created: bool, issued: bool },
-    /// The runtime could not make it; tried again at this time.
+    /// The runtime could not create the container. Retried at `retry_at`.
     Refused { reason: &'static str, message: String, retry_at: Duration },
-    /// Runs, and its postStart hook too.
+    /// Running, with the postStart hook in progress.
     PostStart { run: RunningInstance },
-    /// Runs.
     Running { run: RunningInstance, probes: Probes },
-    /// Runs, and is being stopped; the grace ends at the deadline.
+    /// Being stopped. The grace period ends at `deadline`.
     Stopping {
         run: RunningInstance,
         cause: StopCause,
@@ -94,30 +93,30 @@ pub(super) enum State {
         deadline: Duration,
         ready: bool,
     },
-    /// Ended, and started again after a delay.
+    /// Exited, and waiting for the restart backoff.
     CrashLoop { failed_at: Duration, until: Duration, delay: Duration },
-    /// Ended for good.
+    /// Terminated, and will not restart.
     Done,
 }
 
-/// A container and what is remembered of it.
+/// A container's state and history.
 #[derive(Debug, Clone)]
 pub(super) struct Container {
     pub(super) name: String,
     pub(super) role: ContainerRole,
     pub(super) state: State,
-    /// Of a sidecar: it has come up in this sandbox, and those after it need not wait, whatever becomes of it.
+    /// True once a sidecar has started in this sandbox. Later containers then no longer wait for it, even if it exits.
     pub(super) came_up: bool,
     /// The attempt that the next instance gets.
     pub(super) next: u32,
     /// The attempt of the newest instance that exists or existed: the restart count.
     pub(super) newest: u32,
-    /// The end of the newest instance, unless it runs.
+    /// The termination of the latest instance, unless it is running.
     pub(super) ended: Option<Termination>,
-    /// The end of the instance before.
+    /// The termination of the previous instance.
     pub(super) previous: Option<Termination>,
     pub(super) image: Option<ImageInfo>,
-    /// The size that its newest instance has in the kernel.
+    /// The resources applied to the latest instance's cgroup.
     pub(super) size: Option<core::ResourceRequirements>,
     pub(super) crash: BackOff,
     pub(super) pull: BackOff,
@@ -143,7 +142,7 @@ impl Container {
         }
     }
 
-    /// Takes over what the record says of earlier attempts; the state stays to be decided.
+    /// Restores the attempt history from a record. The caller determines the current state.
     pub(super) fn restore(&mut self, record: ContainerRecord, now: Now) {
         self.next = record.next;
         self.newest = record.ended.as_ref().map_or(0, |end| end.attempt);
@@ -175,7 +174,7 @@ impl Container {
         }
     }
 
-    /// Takes the pod's bounds for crashes, also for the wait that is under way.
+    /// Applies the pod's restart backoff bounds, including to a wait in progress.
     pub(super) fn bound_crashes(&mut self, bounds: Bounds) {
         self.crash.bound(bounds);
         if let State::CrashLoop { failed_at, until, delay } = &mut self.state {
@@ -208,12 +207,12 @@ impl Container {
         Some(Instance { container: self.name.clone(), attempt: self.attempt()? })
     }
 
-    /// The runtime holds an instance of it.
+    /// Whether the runtime has an instance of this container.
     pub(super) fn is_alive(&self) -> bool {
         self.attempt().is_some()
     }
 
-    /// It is on its way to its first process, so those after it wait.
+    /// Whether the container is still starting and so blocks later containers.
     pub(super) fn holds_up_the_next(&self) -> bool {
         match &self.state {
             State::Inspecting
@@ -232,7 +231,7 @@ impl Container {
         }
     }
 
-    /// It has done its part in the pod's initialisation.
+    /// Whether the container has completed its part of pod initialization.
     pub(super) fn has_prepared(&self) -> bool {
         match self.role {
             ContainerRole::Init => self.succeeded(),
@@ -241,23 +240,23 @@ impl Container {
         }
     }
 
-    /// A stop waits for it. One that the runtime was not asked for yet ends with the sandbox, whatever the runtime has of it.
+    /// Whether pod termination waits for this container. An instance not yet submitted to the runtime is removed with the sandbox.
     pub(super) fn is_waited_for(&self) -> bool {
         self.is_alive() && !matches!(self.state, State::Starting { issued: false, .. })
     }
 
-    /// It ended with success.
+    /// Whether the container terminated successfully.
     pub(super) fn succeeded(&self) -> bool {
         matches!(self.state, State::Done)
             && self.ended.as_ref().is_some_and(|end| end.exit.code == 0)
     }
 
-    /// It ended for good, and not with success.
+    /// Whether the container failed and will not restart.
     pub(super) fn failed(&self) -> bool {
         matches!(self.state, State::Done) && !self.succeeded()
     }
 
-    /// It is to be found not ready, ready, or has passed its startup probe.
+    /// The container's `started` and `ready` status.
     pub(super) fn readiness(&self) -> Readiness {
         match &self.state {
             State::Running { probes, .. } => {
@@ -281,7 +280,7 @@ impl Container {
         }
     }
 
-    /// The next time at which something is due by the clock alone.
+    /// The next timer deadline.
     pub(super) fn next_wake(&self) -> Option<Duration> {
         match &self.state {
             State::PullFailed { until, .. } | State::CrashLoop { until, .. } => Some(*until),
@@ -305,7 +304,7 @@ impl Container {
     }
 }
 
-/// What the status shows of a container's probes.
+/// The probe results shown in a container status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Readiness {
     pub(super) started: bool,

@@ -1,8 +1,8 @@
-//! Pods that their own node ends: for its disk, or because it goes down and they cannot run again.
+//! Node-initiated pod disruption: disk eviction, and node shutdown of pods that cannot restart.
 //!
-//! Such a pod fails, however politely its containers leave: their work is not done. If that is no fault of its own it has the
-//! condition `DisruptionTarget`, by which a Job may ignore it (KEP-3329). The API may be out of reach meanwhile, so what has
-//! happened stands in the record too, as the reason of a container's end.
+//! Such a pod fails even if its containers exit cleanly, because their work is incomplete. If the pod is not at fault, it gets the
+//! `DisruptionTarget` condition, which lets a Job ignore the failure (KEP-3329). The API may be unreachable, so the cause is also stored in
+//! the pod record as a container termination reason.
 
 use super::container::{State, StopCause};
 use super::eviction::{self, EVICTED};
@@ -11,19 +11,19 @@ use super::{Intent, PodLifecycle, Rejection};
 
 /// The reason of the condition.
 pub(super) const BY_NODE: &str = "TerminationByKubelet";
-/// The reason of a container that has ended for good with its node, and that of its pod.
+/// The container reason and the pod reason after permanent termination by a node shutdown.
 const SHUT_DOWN: &str = "NodeShutdown";
 const TERMINATED: &str = "Terminated";
 
 impl PodLifecycle {
-    /// Whether this container was told to stop because the node goes down.
+    /// Whether this container is being stopped for node shutdown.
     pub(super) fn is_halted(&self, index: usize) -> bool {
         let state = self.containers.get(index).map(|known| &known.state);
         self.intent == Intent::Halt
             && matches!(state, Some(State::Stopping { cause: StopCause::Pod, .. }))
     }
 
-    /// The reason of a container that ends now with this code, if the code would not tell what has happened.
+    /// The termination reason to use if the exit code alone would hide the disruption.
     pub(super) fn cut_short(&self, index: usize, code: i32) -> Option<&'static str> {
         if self.is_halted(index) && !self.runs_again(index, code, true) {
             return Some(SHUT_DOWN);
@@ -32,7 +32,7 @@ impl PodLifecycle {
         (is_evicted && code == 0).then_some(EVICTED)
     }
 
-    /// Fails the pod if the node has cut one of its containers short, in this run of the node program or an earlier one.
+    /// Fails the pod if the node interrupted one of its containers, even before a process restart.
     pub(super) fn note_disruption(&mut self) {
         if self.verdict.is_some() {
             return;
@@ -42,7 +42,7 @@ impl PodLifecycle {
         let own = self.containers.iter().filter(|known| known.role != ContainerRole::Ephemeral);
         let recorded = own.filter_map(|known| match known.ended.as_ref()?.reason.as_str() {
             SHUT_DOWN => Some((TERMINATED, "The node was shut down while the pod ran.")),
-            EVICTED => Some((EVICTED, "The pod had to leave for what it took of the disk.")),
+            EVICTED => Some((EVICTED, "The pod was evicted because of its disk usage.")),
             _ => None,
         });
         let Some((reason, message)) = reported.chain(recorded).next() else { return };
@@ -50,7 +50,7 @@ impl PodLifecycle {
         self.intent = self.intent.max(Intent::Finish);
     }
 
-    /// Why the node ends the pod, if that is for the node's own sake.
+    /// The termination reason, if the cause lies with the node and not the pod.
     pub(super) fn disruption(&self) -> Option<&Rejection> {
         self.verdict.as_ref().filter(|it| it.reason == TERMINATED || eviction::is_for_node(it))
     }

@@ -1,7 +1,7 @@
-//! Containers that are added to a pod to debug it (KEP-277).
+//! Ephemeral containers for `kubectl debug` (KEP-277).
 //!
-//! They start as soon as there is a sandbox, whatever the others do, and run once. They have no say in whether the pod is ready,
-//! when it ends, or how.
+//! They start as soon as the sandbox exists, independently of other containers, and run once. They do not affect the pod's readiness,
+//! termination or phase.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use super::container::Container;
 use super::resources::ContainerRole;
 use super::{Intent, PodLifecycle};
 
-/// The container of this name, of whatever kind.
+/// Looks up an init, regular or ephemeral container by name.
 #[must_use]
 pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, core::Container>> {
     let spec = pod.spec.as_ref()?;
@@ -20,12 +20,11 @@ pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, core::Con
     own.find(|it| it.name == name).map(Cow::Borrowed).or_else(|| added().map(Cow::Owned))
 }
 
-/// Those that were added to a pod.
 pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> {
     pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten())
 }
 
-/// All fields that the API lets it have, but for its target.
+/// Converts an ephemeral container, copying all allowed fields except its target.
 fn as_container(added: &EphemeralContainer) -> core::Container {
     let added = added.clone();
     core::Container {
@@ -50,7 +49,7 @@ fn as_container(added: &EphemeralContainer) -> core::Container {
 }
 
 impl PodLifecycle {
-    /// Takes those that are new in the spec, unless the pod is at its end.
+    /// Adds new ephemeral containers from the spec, unless the pod is terminating.
     pub(super) fn note_ephemeral(&mut self) {
         if self.intent >= Intent::Finish {
             return;

@@ -1,4 +1,4 @@
-//! Short ways to say that something happened.
+//! Constructors for pod and container Events.
 
 use podium_types::Severity;
 
@@ -6,28 +6,28 @@ use super::container::Container;
 use super::interface::{LifecycleEvent, PodCommand};
 use super::resources::ContainerRole;
 
-/// An ordinary occurrence of the pod.
+/// A Normal Event for the pod.
 pub(super) fn normal(reason: &'static str, message: String) -> PodCommand {
     record(Severity::Normal, reason.to_owned(), message, None)
 }
 
-/// An occurrence of the pod that someone should look at.
+/// A Warning Event for the pod.
 pub(super) fn warning(reason: &'static str, message: String) -> PodCommand {
     record(Severity::Warning, reason.to_owned(), message, None)
 }
 
-/// The same with a reason that is made at run time, such as `OutOfcpu`.
+/// A Warning Event with a computed reason, such as `OutOfcpu`.
 pub(super) fn warning_named(reason: String, message: String) -> PodCommand {
     record(Severity::Warning, reason, message, None)
 }
 
 impl Container {
-    /// An ordinary occurrence of this container.
+    /// A Normal Event for this container.
     pub(super) fn normal(&self, reason: &'static str, message: String) -> PodCommand {
         record(Severity::Normal, reason.to_owned(), message, Some(self.field_path()))
     }
 
-    /// An occurrence of this container that someone should look at.
+    /// A Warning Event for this container.
     pub(super) fn warning(&self, reason: &'static str, message: String) -> PodCommand {
         record(Severity::Warning, reason.to_owned(), message, Some(self.field_path()))
     }

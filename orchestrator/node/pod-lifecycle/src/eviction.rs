@@ -1,11 +1,11 @@
-//! Which pods have to leave their node since they fill its disk.
+//! Disk eviction policy (the kubelet's node-pressure and ephemeral storage eviction).
 //!
-//! A pod leaves when it has written more than it was allowed to: to an emptyDir, in one container, or as a whole. When the disk
-//! runs short nevertheless, one pod leaves at a time, and the next only when that has freed what it held, or does not come to it.
-//! First goes who uses more than it asked for, then who matters less, then who uses the most beyond its request.
+//! A pod is evicted when it exceeds an emptyDir, container or pod storage limit. Under disk pressure, pods are evicted one at a time, each
+//! after the previous one has freed its space or timed out. Pods are ranked by whether they exceed their request, then by lowest priority,
+//! then by largest excess.
 //!
-//! Measuring is elsewhere (`podium-agent`), and so is deleting unused images, which begins earlier. Specification: kubelet 1.37's
-//! eviction manager for `nodefs.available` and `nodefs.inodesFree`, with its defaults, texts and grace.
+//! Measurement (`podium-agent`) and image garbage collection, which starts earlier, are separate. Follows kubelet 1.37's eviction manager
+//! for `nodefs.available` and `nodefs.inodesFree`, including its defaults, messages and grace period.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,41 +18,40 @@ use crate::Rejection;
 use crate::resources::ContainerRole;
 use crate::resources::pod_requests;
 
-/// The resource of the API that all of this is about.
 const STORAGE: &str = "ephemeral-storage";
 
-/// Below these parts of the whole, in hundredths, the disk is short. Kubelet's defaults.
+/// Disk pressure thresholds, in percent free. The kubelet's defaults.
 const FREE_BYTES_PERCENT: u64 = 10;
 const FREE_FILES_PERCENT: u64 = 5;
 
-/// Who holds less than this part of the disk stays: what fills it is something else, and the pod's end would not help. Kubelet goes
-/// on until the node has no pods.
+/// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet instead continues until no
+/// pods remain.
 const WORTH_PERCENT: u64 = 1;
 
-/// How long the node counts as short of disk after a pod had to leave for it: what replaces that pod would else be here at once, and
-/// fill the disk again. Kubelet's pressure transition period.
+/// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the disk. The kubelet's
+/// pressure transition period.
 const PRESSURE_STAYS: Duration = Duration::from_secs(300);
 
-/// How long an evicted pod may take to free the disk before the next one has to leave. Kubelet's clean-up timeout.
+/// Time for an evicted pod to free its space before the next eviction. The kubelet's cleanup timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// From this priority on a pod is part of the system, and stays.
+/// Pods at or above this priority are system-critical and are never evicted.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// The file system on which pods write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// Its size.
+    /// Total size.
     pub bytes: u64,
-    /// What pods could still write.
+    /// Space available to pods.
     pub free_bytes: u64,
-    /// Files and folders that it has room for; zero if it does not say.
+    /// Total inodes, or zero if unknown.
     pub files: u64,
-    /// How many more.
+    /// Free inodes.
     pub free_files: u64,
 }
 
-/// What a disk runs out of.
+/// A disk resource that can be exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DiskResource {
     Bytes,
@@ -60,7 +59,7 @@ enum DiskResource {
 }
 
 impl Disk {
-    /// Whether pods have to leave so that the node can go on.
+    /// Whether the disk is below an eviction threshold.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.shortage().is_some()
@@ -78,18 +77,18 @@ fn part(whole: u64, percent: u64) -> u64 {
     (whole / 100).saturating_mul(percent)
 }
 
-/// What a pod has on its node's disk.
+/// A pod's ephemeral storage usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Bytes by container: what it wrote outside of volumes, and its logs.
+    /// Bytes per container: writable layer and logs.
     pub containers: BTreeMap<String, u64>,
     /// Bytes by volume.
     pub volumes: BTreeMap<String, u64>,
     /// Bytes of the pod's own files.
     pub others: u64,
-    /// Files and folders of all these.
+    /// Total inodes used.
     pub files: u64,
-    /// There is more than could be counted. Such a pod is taken to use more than any other.
+    /// True if the scan hit its limits. Such a pod ranks as the largest consumer.
     pub uncounted: bool,
 }
 
@@ -100,29 +99,27 @@ impl DiskUsage {
     }
 }
 
-/// A pod that holds something of the node's disk.
+/// A pod and its disk usage.
 #[derive(Debug, Clone, Copy)]
 pub struct PodDiskUsage<'a> {
-    /// Its object.
     pub pod: &'a Pod,
-    /// What it has written.
     pub usage: &'a DiskUsage,
 }
 
-/// The reason of every pod that has to leave.
+/// The status reason of evicted pods.
 pub(crate) const EVICTED: &str = "Evicted";
 const NODE_IS_SHORT: &str = "The node was low on resource";
 
-/// A pod that has to leave, and why.
+/// An eviction decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eviction {
     /// The pod's uid.
     pub uid: String,
-    /// For its status and an event.
+    /// The reason and message for the pod's status and Event.
     pub verdict: Rejection,
 }
 
-/// Whether the spec limits what the pod may write, so that it has to be measured also when there is room.
+/// Whether the pod has storage limits, and so must be measured even without disk pressure.
 #[must_use]
 pub fn is_limited(pod: &Pod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -132,18 +129,18 @@ pub fn is_limited(pod: &Pod) -> bool {
         })
 }
 
-/// The evictions of one node, over time.
+/// The eviction state of one node.
 #[derive(Debug, Clone, Default)]
 pub struct Evictions {
-    /// When the last pod had to leave since the disk was short.
+    /// The time of the last disk-pressure eviction.
     relieved_at: Option<Duration>,
-    /// Who was told to leave, and when. Forgotten when it holds nothing of the disk any more.
+    /// Eviction times of pods that still hold disk space, keyed by UID.
     leaving: BTreeMap<String, Duration>,
 }
 
 impl Evictions {
-    /// Says who has to leave now, at this monotonic time. `residents` are all pods that hold something of the disk; usage is
-    /// needed of those that are limited, and of all when the disk is short.
+    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Usage is required for pods with
+    /// limits, and for all pods under disk pressure.
     pub fn decide(
         &mut self,
         now: Duration,
@@ -177,15 +174,15 @@ impl Evictions {
         decided
     }
 
-    /// Whether pods should stay away although there may be room again.
+    /// Whether the pressure transition period after an eviction is still running.
     #[must_use]
     pub fn is_pressed(&self, now: Duration) -> bool {
         self.relieved_at.is_some_and(|at| now.saturating_sub(at) < PRESSURE_STAYS)
     }
 }
 
-/// Whether a pod leaves because its node is short, not for a limit of its own. The message tells, since that is what outlives the
-/// node program, in the pod's status.
+/// Whether an eviction was caused by node pressure instead of the pod's own limit. Uses the message, because the pod status survives a
+/// process restart.
 pub(crate) fn is_for_node(verdict: &Rejection) -> bool {
     verdict.reason == EVICTED && verdict.message.starts_with(NODE_IS_SHORT)
 }
@@ -195,7 +192,7 @@ fn eviction(pod: &Pod, message: String) -> Eviction {
     Eviction { uid: uid_of(pod).to_owned(), verdict }
 }
 
-/// What the pod holds of what is short.
+/// The pod's usage of the exhausted resource.
 fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
     match short {
         _ if resident.usage.uncounted => u64::MAX,
@@ -204,9 +201,9 @@ fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
     }
 }
 
-/// The least goes first.
+/// The eviction sort key. The lowest is evicted first.
 fn rank(resident: &PodDiskUsage<'_>, short: DiskResource) -> (bool, i32, Reverse<u64>) {
-    // Nobody asks for files.
+    // Inodes have no requests.
     let asked = match short {
         DiskResource::Bytes => pod_requests(resident.pod).get(STORAGE),
         DiskResource::Files => 0,
@@ -227,7 +224,7 @@ fn uid_of(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// Which of its limits the pod has passed, in kubelet's words.
+/// The kubelet's message for the storage limit that the pod exceeds, if any.
 fn over_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
     let PodDiskUsage { pod, usage } = resident;
     let spec = pod.spec.as_ref()?;
@@ -255,12 +252,12 @@ fn over_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
     })
 }
 
-/// A limit of zero is none.
+/// A limit of zero means unlimited.
 fn exceeds(used: u64, limit: Quantity) -> bool {
     u64::try_from(limit.value()).is_ok_and(|limit| limit > 0 && used > limit)
 }
 
-/// What the pod may write as a whole: its containers' limits together, or that of an init container, if larger.
+/// The pod-level storage limit: the sum over its containers, or an init container's limit if larger.
 fn storage_limit(pod: &Pod) -> Option<Quantity> {
     let spec = pod.spec.as_ref()?;
     let sidecars = spec

@@ -1,4 +1,4 @@
-//! Getting a container's image: look, pull by policy, back off.
+//! Image pull state machine: presence check, `imagePullPolicy` and ImagePullBackOff.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::{Intent, PodLifecycle};
 /// How long `ErrImagePull` is shown before `ImagePullBackOff`: long enough that a person who watches sees both.
 const FAILURE_SHOWN: Duration = Duration::from_secs(2);
 
-/// How long until an image that must not or cannot be pulled is looked for again.
+/// Recheck interval for an image that must not or cannot be pulled.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 impl PodLifecycle {
-    /// Begins to get the image.
+    /// Starts by checking whether the image is present.
     pub(super) fn inspect_image(&mut self, index: usize, out: &mut Vec<PodCommand>) {
         let Some(image) = self.requested_image(index) else { return };
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -117,7 +117,7 @@ impl PodLifecycle {
             State::PullFailed { reason, message, until: now.monotonic.saturating_add(shown) };
     }
 
-    /// Moves a container on whose image could not be had, when the time has come.
+    /// Advances a container with a failed pull when its timer expires.
     pub(super) fn tend_fetch(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let image = self.requested_image(index).unwrap_or_default();
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -152,7 +152,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The container of that name if it is in such a state and wanted; its image does not depend on the sandbox.
+    /// The index of the named container, if its state matches and the pod should run. Images do not depend on the sandbox.
     fn index_in(&self, container: &str, state: impl Fn(&State) -> bool) -> Option<usize> {
         let index = self.index_of(container)?;
         self.containers
@@ -177,7 +177,7 @@ enum PullPolicy {
 }
 
 impl PullPolicy {
-    /// What the API sets when nothing is given: a reference that may move is looked up each time.
+    /// The API's default policy: `Always` for an untagged or `latest` reference without a digest.
     fn default_of(image: &str) -> Self {
         let name = image.rsplit('/').next().unwrap_or(image);
         if image.contains('@') {
@@ -207,7 +207,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_a_reference_that_may_move_is_pulled_each_time_by_default() {
+    fn default_pull_policy_is_always_only_for_latest() {
         assert_eq!(PullPolicy::default_of("busybox"), PullPolicy::Always);
         assert_eq!(PullPolicy::default_of("host:5000/busybox"), PullPolicy::Always);
         assert_eq!(PullPolicy::default_of("busybox:latest"), PullPolicy::Always);

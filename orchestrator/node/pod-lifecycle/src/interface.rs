@@ -1,8 +1,7 @@
-//! What goes into a pod's machine and what comes out: events, commands, and the facts they carry.
+//! Input events and output commands of the pod state machine.
 //!
-//! Every command is safe to repeat, since a restarted node issues again what it cannot know to be finished. Those that
-//! have an answer give it later, by the event named in their documentation. Which of them wait for others is decided by
-//! [`PodCommand::dispatch`](super::PodCommand::dispatch).
+//! Every command is idempotent, because a restarted node reissues commands that may not have finished. Results arrive later, as the events
+//! named in each command's documentation. [`PodCommand::dispatch`](super::PodCommand::dispatch) defines the ordering.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -52,7 +51,7 @@ impl fmt::Display for Instance {
     }
 }
 
-/// What is known of a container image on this node.
+/// Metadata of a container image on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageInfo {
     /// The reference as the pod's spec gives it.
@@ -61,26 +60,26 @@ pub struct ImageInfo {
     pub name: String,
     /// The reference by digest as the status shows it in `imageID`.
     pub id: String,
-    /// Bytes of the image as the registry holds it.
+    /// The image's size in the registry.
     pub size_bytes: u64,
 }
 
-/// How an instance ended, as its shim recorded it.
+/// An instance's exit status, as recorded by its shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// The exit code; 128 plus the signal's number if a signal ended it.
     pub code: i32,
     /// The kernel killed it for exceeding its memory limit.
     pub oom_killed: bool,
-    /// When its process was started.
+    /// The process start time.
     pub started_at: Option<Timestamp>,
-    /// When its process was reaped.
+    /// The time when the process was reaped.
     pub finished_at: Timestamp,
     /// The termination message, already bounded and read from file or log.
     pub message: Option<String>,
 }
 
-/// Which of a container's probes.
+/// The type of a container probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProbeKind {
     /// Gates the other two until it succeeded once.
@@ -103,18 +102,17 @@ impl ProbeKind {
     }
 }
 
-/// What one run of a probe found.
+/// The result of one probe run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeOutcome {
-    /// The container answered well.
     Success,
-    /// It answered badly or in no time; the text says how.
+    /// The probe failed or timed out, with details.
     Failure(String),
     /// The probe itself could not be run; counts neither way.
     Unknown(String),
 }
 
-/// Which of a container's lifecycle hooks.
+/// The type of a lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
     /// Runs right after the start; the container is not ready before it ends.
@@ -123,47 +121,45 @@ pub enum Hook {
     PreStop,
 }
 
-/// Why an image is not there.
+/// The cause of a failed image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PullFailure {
-    /// The reference cannot be read.
+    /// The reference cannot be parsed.
     InvalidName,
-    /// The registry or the content refused, or the disk was full.
+    /// A registry or content error, or a full disk.
     Failed,
 }
 
-/// At which point starting an instance failed.
+/// The stage at which a container start failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartStage {
-    /// Its configuration cannot be made: a missing ConfigMap, a bad user.
+    /// Building the configuration failed, for example because of a missing ConfigMap or an invalid user.
     Config,
-    /// The runtime refused to create it; there is no instance.
+    /// The runtime could not create the container, so no instance exists.
     Create,
-    /// It was created and its program could not be started; the instance has ended.
+    /// The container was created, but its process could not start. The instance has terminated.
     Start,
 }
 
-/// What happened, to one pod.
+/// An input to a pod's state machine.
 #[derive(Debug, Clone)]
 pub enum PodEvent {
-    /// The pod's object as the API has it now.
+    /// The current Pod object.
     Desired(Arc<Pod>),
-    /// The API has the pod no more.
+    /// The Pod no longer exists in the API.
     Removed,
-    /// A ConfigMap or Secret that the pod refers to appeared or changed: files follow it, and what waits for one may try at
-    /// once.
+    /// A referenced ConfigMap or Secret was created or updated. Volumes are refreshed, and waiting steps retry immediately.
     ReferencesChanged,
     /// Time passed; see [`PodLifecycle::next_wake`](super::PodLifecycle::next_wake).
     Tick,
     /// The node is going down: stop all containers within the limit, keep the pod.
     NodeStopping {
-        /// The longest grace any container may have.
+        /// The maximum grace period for any container.
         limit: Duration,
     },
-    /// The pod takes too much of its node, and has to leave at once: its object stays, failed for this reason. See
-    /// [`crate::eviction`].
+    /// The pod is evicted immediately. Its object remains, failed with this reason. See [`crate::eviction`].
     Evicted(Rejection),
-    /// The node's word on the size that the pod [asks for](super::PodLifecycle::wish).
+    /// The node's admission result for the [requested resize](super::PodLifecycle::wish).
     SizeJudged(Result<(), Rejection>),
     /// Answers [`PodCommand::Resize`], with the cause if it failed.
     Resized(Result<(), String>),
@@ -176,9 +172,9 @@ pub enum PodEvent {
         /// The volume and the cause, for the event.
         message: String,
     },
-    /// The same, as a volume is not attached to the node.
+    /// [`PodCommand::PrepareVolumes`] failed because a volume is not attached to the node.
     VolumesNotAttached {
-        /// Why, for people.
+        /// The cause, for the Event.
         message: String,
     },
     /// Answers [`PodCommand::StartSandbox`].
@@ -195,7 +191,7 @@ pub enum PodEvent {
         /// The pod's addresses, the primary first; the node's own for a pod on the host's network.
         addresses: Vec<IpAddr>,
     },
-    /// The node has other addresses now.
+    /// The node's addresses changed.
     NodeMoved {
         /// See [`crate::Settings::host_addresses`].
         addresses: Vec<IpAddr>,
@@ -207,25 +203,20 @@ pub enum PodEvent {
     },
     /// Answers [`PodCommand::InspectImage`].
     ImageInspected {
-        /// Whose image.
         container: String,
-        /// The image if this node has it whole.
+        /// The image, if it is completely present.
         found: Option<ImageInfo>,
     },
     /// Answers [`PodCommand::PullImage`].
     ImagePulled {
-        /// Whose image.
         container: String,
-        /// The image.
         image: ImageInfo,
-        /// How long the registry took.
+        /// The pull duration.
         took: Duration,
     },
     /// Answers [`PodCommand::PullImage`].
     ImagePullFailed {
-        /// Whose image.
         container: String,
-        /// The class of the cause.
         failure: PullFailure,
         /// The cause, for status and event.
         message: String,
@@ -234,43 +225,33 @@ pub enum PodEvent {
     InstanceCreated(Instance),
     /// Second answer to [`PodCommand::RunInstance`].
     InstanceStarted {
-        /// Which instance.
         instance: Instance,
-        /// When its process was started.
+        /// The process start time.
         started_at: Timestamp,
     },
     /// Last answer to [`PodCommand::RunInstance`] when it failed.
     StartFailed {
-        /// Which instance.
         instance: Instance,
-        /// How far it came.
         stage: StartStage,
         /// The cause, for status and event.
         message: String,
     },
-    /// An instance ended.
+    /// An instance exited.
     InstanceExited {
-        /// Which instance.
         instance: Instance,
-        /// How.
         exit: Exit,
     },
     /// Answers [`PodCommand::RunHook`].
     HookFinished {
-        /// Whose hook.
         instance: Instance,
-        /// Which hook.
         hook: Hook,
         /// The cause if it failed.
         result: Result<(), String>,
     },
     /// Answers [`PodCommand::RunProbe`].
     ProbeFinished {
-        /// Whose probe.
         instance: Instance,
-        /// Which probe.
         probe: ProbeKind,
-        /// What it found.
         outcome: ProbeOutcome,
     },
     /// Answers [`PodCommand::WithdrawEndpoint`].
@@ -288,78 +269,70 @@ pub enum PodEvent {
     },
 }
 
-/// Something to be recorded as an Event object about the pod.
+/// A Kubernetes Event to record for the pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LifecycleEvent {
     /// Normal or Warning.
     pub severity: Severity,
-    /// One CamelCase word that programs match on.
+    /// The machine-readable CamelCase reason.
     pub reason: String,
-    /// The sentence for people.
+    /// The human-readable message.
     pub message: String,
     /// The field it concerns, as `spec.containers{name}`.
     pub field_path: Option<String>,
 }
 
-/// What is to be done for the pod.
+/// An effect that a pod's state machine requests.
 #[derive(Debug, Clone)]
 pub enum PodCommand {
-    /// Put the record on disk, durably, before anything that follows it in the output: [`PodEvent::PersistFailed`] if the
-    /// disk refuses it.
+    /// Write the record durably before any later command starts. Yields [`PodEvent::PersistFailed`] on error.
     Persist(Box<PodRecord>),
-    /// Make all volumes of the pod: [`PodEvent::VolumesReady`] or [`PodEvent::VolumesFailed`].
+    /// Set up all of the pod's volumes: [`PodEvent::VolumesReady`] or [`PodEvent::VolumesFailed`].
     PrepareVolumes,
-    /// Bring files that come from other objects up to date; what is missing keeps its last content.
+    /// Refresh volumes that project API objects. Files of a missing object keep their last content.
     RefreshVolumes,
     /// Start the pod's shim unless it runs: [`PodEvent::SandboxStarted`] or [`PodEvent::SandboxFailed`].
     StartSandbox,
-    /// Join the sandbox to the pod network unless it is: [`PodEvent::NetworkAttached`] or [`PodEvent::NetworkFailed`].
+    /// Attach the sandbox to the pod network if needed: [`PodEvent::NetworkAttached`] or [`PodEvent::NetworkFailed`].
     AttachNetwork,
-    /// Look whether the node has the image: [`PodEvent::ImageInspected`].
+    /// Check whether the image is present: [`PodEvent::ImageInspected`].
     InspectImage {
-        /// For whom.
         container: String,
         /// The reference as the spec gives it.
         image: String,
     },
     /// Get the image from its registry: [`PodEvent::ImagePulled`] or [`PodEvent::ImagePullFailed`].
     PullImage {
-        /// For whom.
         container: String,
         /// The reference as the spec gives it.
         image: String,
     },
-    /// Create and start the instance, or take it from where the shim has it: [`PodEvent::InstanceCreated`] and
-    /// [`PodEvent::InstanceStarted`], or [`PodEvent::StartFailed`], or [`PodEvent::InstanceExited`] if it already ended.
+    /// Create and start the instance, or resume from its state in the shim. Yields [`PodEvent::InstanceCreated`] and
+    /// [`PodEvent::InstanceStarted`], or [`PodEvent::StartFailed`], or [`PodEvent::InstanceExited`] if it has already exited.
     RunInstance(Instance),
-    /// Give the sandbox and these instances the size that [the pod](super::PodLifecycle::pod) has: [`PodEvent::Resized`].
+    /// Apply the resources of [the pod](super::PodLifecycle::pod) to the sandbox and these instances: [`PodEvent::Resized`].
     Resize(Vec<Instance>),
     /// Run the hook: [`PodEvent::HookFinished`].
     RunHook {
-        /// In which instance.
         instance: Instance,
-        /// Which hook.
         hook: Hook,
     },
     /// Run the probe once: [`PodEvent::ProbeFinished`].
     RunProbe {
-        /// Against which instance.
         instance: Instance,
-        /// Which probe.
         probe: ProbeKind,
     },
-    /// Send a signal to the instance's first process; its end comes as [`PodEvent::InstanceExited`].
+    /// Signal the instance's first process. The exit arrives as [`PodEvent::InstanceExited`].
     StopInstance {
-        /// Which instance.
         instance: Instance,
         /// SIGKILL to all of its processes instead of the stop signal.
         force: bool,
     },
-    /// Drop what is left of an instance that ended, but for its log.
+    /// Clean up an exited instance, keeping its log.
     RemoveInstance(Instance),
-    /// Take the pod out of every Service, on every node: [`PodEvent::EndpointWithdrawn`].
+    /// Drain the pod from every Service on every node: [`PodEvent::EndpointWithdrawn`].
     WithdrawEndpoint,
-    /// Kill what is left in the sandbox and end the shim: [`PodEvent::SandboxStopped`].
+    /// Kill the sandbox's remaining processes and stop the shim: [`PodEvent::SandboxStopped`].
     StopSandbox,
     /// Leave the pod network: [`PodEvent::NetworkDetached`].
     DetachNetwork,
@@ -369,8 +342,8 @@ pub enum PodCommand {
     ReportStatus(Box<PodStatus>),
     /// Record an Event.
     Record(LifecycleEvent),
-    /// Nothing of the pod is left on the node: delete its object for good. Repeated until [`PodEvent::Removed`] comes.
+    /// Delete the Pod object after teardown. Repeated until [`PodEvent::Removed`] arrives.
     DeleteObject,
-    /// Delete the pod's record, and put its logs away; the machine is done.
+    /// Delete the pod's record and archive its logs. This is the last command.
     Forget,
 }

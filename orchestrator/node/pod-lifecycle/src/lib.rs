@@ -1,9 +1,8 @@
-//! The pods of a node: everything that kubelet decides, as state machines without I/O or clock.
+//! Pod lifecycle logic (the kubelet's decisions), as pure state machines without I/O or clocks.
 //!
-//! [`PodLifecycle::step`] takes an event and the time and appends commands; [`NodePods`] has one for each pod of its node,
-//! and decides when each command may begin. The agent carries commands out and feeds what came of them back; the simulator
-//! does so with nothing behind it. Running a command is elsewhere (`podium-agent`), and so are placement (the scheduler) and
-//! the objects around pods (the controllers).
+//! [`PodLifecycle::step`] takes an event and the time, and appends commands. [`NodePods`] holds one state machine per pod and decides when
+//! each command may start. The agent (`podium-agent`) executes the commands and feeds back their results; the simulator fakes them.
+//! Scheduling and workload controllers are separate.
 //!
 //! ```text
 //!                                  ┌────── the shim died ──────┐
@@ -21,15 +20,14 @@
 //!
 //! # Invariants
 //!
-//! - A container never has two instances: the next is handed to the runtime only after the end of the one before is
-//!   known, and its attempt number is on disk before.
-//! - Intents only grow (run, halt, finish, delete); a pod that is to be deleted ends whatever its runtime does, since
-//!   past its grace the whole sandbox is killed.
-//! - The phase in the status never goes back.
-//! - [`PodLifecycle::adopt`] at any moment, from the object, the record and the sandbox, comes to the same end.
+//! - A container never has two instances. The next one starts only after the previous exit is known and its own attempt number is on disk.
+//! - The intent only escalates: run, halt, finish, delete. A deleted pod terminates regardless of its runtime, because the sandbox is
+//!   killed after the grace period.
+//! - The reported phase never regresses.
+//! - [`PodLifecycle::adopt`] from the object, record and sandbox reaches the same outcome at any point.
 //!
-//! Specification: Kubernetes' pod lifecycle, with the statuses, reasons and event texts of kubelet 1.37. Sidecars (KEP-753)
-//! start in their turn among the init containers, are always started again, and end last, in the opposite order.
+//! Follows the Kubernetes pod lifecycle, with the statuses, reasons and Event messages of kubelet 1.37. Sidecars (KEP-753) start in init
+//! container order, always restart, and stop last, in reverse order.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -85,34 +83,33 @@ use setup::SetupStep;
 use stop::Stop;
 use teardown::TeardownStep;
 
-/// The reason of a condition Ready that the cluster has set to False because the pod's node is dead. The node may say otherwise
-/// when it is back.
+/// The reason of a Ready condition that the leader set to False because the pod's node is down. The node may override it when it returns.
 pub const NODE_NOT_READY: &str = "NodeNotReady";
-/// The same for a pod that has to go: it has been replaced, and never serves again, whatever its node says.
+/// The Ready reason of a pod that was replaced after its node was lost. The node cannot override it.
 pub const NODE_LOST: &str = "NodeLost";
 
-/// How long a pod that ends waits at most until no node sends it new connections. It takes some commits and an answer of every node,
-/// a tenth of this; a node that never answers must not hold up a rollout, and is taken for dead soon after.
+/// Maximum time that a terminating pod waits for endpoint draining. Draining needs a few commits and every node's acknowledgement,
+/// typically a tenth of this. An unresponsive node must not stall a rollout, and is soon marked down.
 pub const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 
-/// What a pod's machine has to know of its node and of the limits that were chosen.
+/// Node-level settings for the pod state machine.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The node's addresses, the primary first: `hostIPs` of the status.
     pub host_addresses: Vec<IpAddr>,
-    /// The longest time that a stop signal waits for the pod to be out of every Service. Zero sends it at once.
+    /// Maximum delay of the stop signal for endpoint draining. Zero sends the signal immediately.
     pub withdraw_limit: Duration,
 }
 
 impl Settings {
-    /// The settings that ship, for a node with these addresses.
+    /// The production settings for a node with these addresses.
     #[must_use]
     pub fn shipped(host_addresses: Vec<IpAddr>) -> Self {
         Self { host_addresses, withdraw_limit: WITHDRAW_LIMIT }
     }
 }
 
-/// How soon a record is written again that the disk refused.
+/// Retry interval for a failed record write.
 const PERSIST_AGAIN: Duration = Duration::from_secs(5);
 
 /// The lifecycle of one pod on this node.
@@ -122,14 +119,14 @@ pub struct PodLifecycle {
     settings: Settings,
     stage: Stage,
     intent: Intent,
-    /// The API has the pod no more.
+    /// True if the Pod no longer exists in the API.
     removed: bool,
-    /// A phase and reason that are not the sum of the containers.
+    /// A pod-level failure that overrides the phase derived from the containers.
     verdict: Option<Rejection>,
     containers: Vec<Container>,
     addresses: Vec<IpAddr>,
     started_at: Timestamp,
-    /// When the active deadline ends.
+    /// The time when `activeDeadlineSeconds` expires.
     deadline: Option<Duration>,
     node_limit: Option<Duration>,
     retries: back_off::BackOff,
@@ -142,46 +139,46 @@ pub struct PodLifecycle {
     sandbox_ready: bool,
     /// The status in the API is final, and not to be written again.
     frozen: bool,
-    /// When the record is to be written again that the disk refused.
+    /// The retry time of a failed record write.
     persist_at: Option<Duration>,
 }
 
-/// Where the pod stands.
+/// The pod's lifecycle stage.
 #[derive(Debug, Clone)]
 enum Stage {
-    /// What containers need is being made.
+    /// Setting up volumes, sandbox and network.
     Setup(SetupStep),
     /// Containers run, or are about to.
     Active,
     /// Containers are being stopped.
     Stopping(Stop),
-    /// What was made is being taken down; the step is the next one.
+    /// Tearing down. Holds the next step.
     Teardown(TeardownStep),
     /// Succeeded or failed, and nothing is left but logs.
     Finished,
-    /// Stopped because the node goes down.
+    /// Stopped for node shutdown.
     Halted,
-    /// Nothing is left, and the object is to go; asked for again at this time.
+    /// Torn down and waiting for the object's deletion, which is retried at `again_at`.
     Deleting { again_at: Duration },
-    /// Nothing is left.
+    /// Torn down and deleted.
     Gone,
 }
 
-/// What is wanted of the pod. Only grows.
+/// The desired state of the pod. It only escalates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Intent {
-    /// It shall run.
+    /// Run the pod.
     Run,
-    /// It shall pause while its node is down.
+    /// Stop the pod while its node is down.
     Halt,
-    /// It is at its end, and its object stays.
+    /// Terminate the pod and keep its object.
     Finish,
-    /// It shall be gone.
+    /// Terminate the pod and delete its object.
     Delete,
 }
 
 impl PodLifecycle {
-    /// A machine for a pod that this node sees for the first time; `admission` is the word of [`admit`].
+    /// Creates the state machine for a new pod. `admission` is the result of [`admit`].
     #[must_use]
     pub fn new(
         pod: Arc<Pod>,
@@ -196,8 +193,7 @@ impl PodLifecycle {
         machine
     }
 
-    /// A machine for a pod that an earlier run of the node program, or an earlier boot, had: its record, and what is
-    /// left of its sandbox (`None` after a reboot).
+    /// Restores the state machine after a process restart or reboot, from the pod's record and its sandbox (`None` after a reboot).
     #[must_use]
     pub fn adopt(
         pod: Arc<Pod>,
@@ -212,7 +208,7 @@ impl PodLifecycle {
         machine
     }
 
-    /// A machine that takes down what is left of a pod which the API has no more: nothing but its record is known.
+    /// Creates a state machine that tears down an orphaned pod, of which only the record exists.
     #[must_use]
     pub fn orphan(
         record: &Record,
@@ -224,7 +220,7 @@ impl PodLifecycle {
         machine.stage = Stage::Teardown(TeardownStep::first());
         machine.intent = Intent::Delete;
         machine.removed = true;
-        // It is over, and there is nobody to tell.
+        // There is no object to report a status to.
         machine.phase = Phase::Failed;
         machine.frozen = true;
         machine.settle(now, out);
@@ -269,7 +265,7 @@ impl PodLifecycle {
         machine
     }
 
-    /// Takes one event, and appends what is to be done. An event that no longer fits is ignored.
+    /// Handles one event and appends the resulting commands. Stale events are ignored.
     pub fn step(&mut self, now: Now, event: PodEvent, out: &mut Vec<PodCommand>) {
         match event {
             PodEvent::Desired(pod) => self.on_desired(pod, now, out),
@@ -369,19 +365,19 @@ impl PodLifecycle {
             .min()
     }
 
-    /// The pod as the machine last saw it, in the size that its node has granted.
+    /// The latest Pod, with the resources that the node has allocated.
     #[must_use]
     pub fn pod(&self) -> &Arc<Pod> {
         &self.pod
     }
 
-    /// Nothing of the pod is left, neither here nor in the API; the machine can be dropped.
+    /// Whether the pod is gone from both the node and the API, so that the state machine can be dropped.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         matches!(self.stage, Stage::Gone)
     }
 
-    /// The pod holds nothing of the node that must be waited for before the node goes down.
+    /// Whether the pod holds nothing that node shutdown must wait for.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         match &self.stage {
@@ -390,14 +386,13 @@ impl PodLifecycle {
         }
     }
 
-    /// The pod takes something of what the node offers. As for the scheduler, one that is at its end takes nothing, though it
-    /// may not be taken down yet.
+    /// Whether the pod counts against allocatable resources. As in the scheduler, a terminal pod does not, even before teardown.
     #[must_use]
     pub fn takes_room(&self) -> bool {
         !self.is_at_rest() && (self.alive() || !self.phase.is_terminal())
     }
 
-    /// The instance of a container that runs, for streams into it.
+    /// The running instance of a container, for exec and attach.
     #[must_use]
     pub fn running_instance(&self, container: &str) -> Option<Instance> {
         self.containers.iter().find(|known| known.name == container)?.instance()
@@ -410,7 +405,7 @@ impl PodLifecycle {
         (container.attempt().is_some() || container.next > 0).then_some(container.newest)
     }
 
-    /// Carries everything as far as it goes without another event, then reports what changed.
+    /// Advances until another event is needed, then reports status changes.
     fn settle(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         self.note_disruption();
         self.note_deadline(now, out);
@@ -471,7 +466,7 @@ impl PodLifecycle {
             Stage::Setup(_) | Stage::Active | Stage::Stopping(_) => {
                 out.push(PodCommand::RefreshVolumes);
             }
-            // There are no volumes any more, or they are made anew.
+            // The volumes are gone or will be recreated.
             Stage::Teardown(_)
             | Stage::Finished
             | Stage::Halted
@@ -492,7 +487,7 @@ impl PodLifecycle {
         self.shorten_stops(now);
     }
 
-    /// Reads from the object what is wanted of the pod.
+    /// Updates the desired state from the Pod object.
     fn note_wishes(&mut self, now: Now) {
         self.note_ephemeral();
         let bounds = back_off::Bounds::of_crashes(&self.pod);
@@ -543,7 +538,7 @@ impl PodLifecycle {
         self.pod.metadata.uid.as_deref().unwrap_or_default()
     }
 
-    /// The pod as texts name it: `name_namespace(uid)`.
+    /// The pod's name in messages: `name_namespace(uid)`.
     fn title(&self) -> String {
         let metadata = &self.pod.metadata;
         let name = metadata.name.as_deref().unwrap_or_default();
@@ -555,7 +550,7 @@ impl PodLifecycle {
         self.spec().and_then(|spec| spec.restart_policy.as_deref()).unwrap_or("Always")
     }
 
-    /// The spec of a container by its place in `containers`.
+    /// The spec of a container by its index in `containers`.
     fn container_spec(&self, index: usize) -> Option<Cow<'_, core::Container>> {
         container_named(&self.pod, &self.containers.get(index)?.name)
     }
@@ -591,17 +586,17 @@ impl PodLifecycle {
         out.push(PodCommand::Persist(Box::new(self.record(now))));
     }
 
-    /// New containers may be started.
+    /// Whether new containers may start.
     fn may_start(&self) -> bool {
         self.intent == Intent::Run && matches!(self.stage, Stage::Active)
     }
 
-    /// Every init container has succeeded, and every sidecar has come up.
+    /// Whether every init container has succeeded and every sidecar has started.
     fn initialized(&self) -> bool {
         self.containers.iter().all(Container::has_prepared)
     }
 
-    /// All that could run has run: the pod is at its end.
+    /// Finishes the pod when no container is left to run.
     fn note_end(&mut self) {
         let init_failed =
             self.containers.iter().any(|known| known.role == ContainerRole::Init && known.failed());

@@ -1,14 +1,13 @@
-//! The pods of one node: which there are, whether a new one fits, and when each of their commands may begin.
+//! The set of pods on a node: tracking, admission and command ordering (compare the kubelet's pod workers).
 //!
-//! The node's agent and the simulator tell [`NodePods`] what the API has for this node and what came of commands; it hands
-//! out the commands that are to be begun now, to be begun in that order. Each may take its time and run beside all others:
-//! what has to wait for another is not handed out before ([`Dispatch`]).
+//! The agent or simulator feeds API changes and command results to [`NodePods`], which returns the commands to start now, in order.
+//! Returned commands may run concurrently, because dependent commands are held back ([`Dispatch`]).
 //!
 //! # Invariants
 //!
-//! - A pod that is here is asked to leave when the API has it no more, and forgotten when nothing of it is left.
-//! - What an earlier run or boot has left is continued or taken down, never ignored.
-//! - A pod that the API has runs, also if a first list was too old to have it ([`NodePods::returned`]).
+//! - A pod is terminated when it disappears from the API, and dropped once it is torn down.
+//! - Pods left by an earlier process or boot are adopted or torn down, never ignored.
+//! - A pod that exists in the API runs, even if a stale first list omitted it ([`NodePods::returned`]).
 
 mod quarantine;
 mod queue;
@@ -34,25 +33,24 @@ use quarantine::{COMPONENT, Quarantine};
 use queue::CommandQueue;
 pub use queue::Dispatch;
 
-/// What an earlier run of the node program, or an earlier boot, left of a pod: its record, and its sandbox (`None` after a
-/// reboot).
+/// A pod's state from an earlier process or boot: its record and its sandbox (`None` after a reboot).
 pub type RecoveredState = (PodRecord, Option<Sandbox>);
 
-/// A command that is to be begun now.
+/// A command to start now.
 #[derive(Debug, Clone)]
 pub struct NodeCommand {
     /// The pod's uid.
     pub uid: String,
-    /// What is to be done. [`CommandResult::Done`] has to follow, after all events that it answers with.
+    /// The command. The executor must send [`CommandResult::Done`] after all of its result events.
     pub command: PodCommand,
 }
 
-/// What whoever carries out commands has to say of a pod.
+/// Feedback from a pod's command executor.
 #[derive(Debug, Clone)]
 pub enum CommandResult {
-    /// Something happened.
+    /// An event for the pod's state machine.
     Event(PodEvent),
-    /// A command that was dispatched like this is done.
+    /// A command of this dispatch class finished.
     Done(Dispatch),
     /// A command panicked. Replaces [`CommandResult::Done`].
     Panicked(Box<PodCommand>, Panic),
@@ -62,15 +60,14 @@ pub enum CommandResult {
 #[derive(Debug, Clone)]
 pub struct NodePods {
     settings: Settings,
-    /// What the node offers to pods.
     allocatable: Resources,
-    /// By uid.
+    /// Keyed by UID.
     pods: BTreeMap<String, Entry>,
     /// See [`Self::returned`].
     returned: Vec<Arc<Pod>>,
-    /// All pods of the first list are in it.
+    /// True once the first pod list has been applied.
     complete: bool,
-    /// The node is going down; no pod is taken any more.
+    /// True during node shutdown, when no new pods are accepted.
     stopping: bool,
 }
 
@@ -80,9 +77,9 @@ struct Entry {
     queue: CommandQueue,
     /// The lifecycle's wake time, computed inside the panic boundary.
     wake: Option<Duration>,
-    /// What the pod's spec takes from other objects.
+    /// The objects that the pod's spec references.
     references: References,
-    /// The pod, if it was taken for gone and the API has it after all.
+    /// The Pod, if it was treated as removed but turned out to exist.
     returning: Option<Arc<Pod>>,
     quarantine: Option<Box<Quarantine>>,
     /// The lifecycle only takes the pod down, and never sees its spec again.
@@ -97,8 +94,7 @@ impl NodePods {
         Self { settings, allocatable, pods, returned, complete: false, stopping: false }
     }
 
-    /// Takes all pods that the API has for this node; others are gone from it. `left` is what was found on the node before
-    /// its first list.
+    /// Applies the full pod list. Unlisted pods are treated as removed. `left` holds the pods recovered before the first list.
     pub fn list(
         &mut self,
         now: Now,
@@ -111,7 +107,7 @@ impl NodePods {
         for uid in absent.cloned().collect::<Vec<_>>() {
             self.step(now, &uid, PodEvent::Removed, out);
         }
-        // Pods that are here already hold what they hold; new ones are measured against that.
+        // Add recovered pods first, so that admission of new pods accounts for them.
         let (found, others): (Vec<_>, Vec<_>) =
             pods.into_iter().partition(|pod| left.contains_key(uid_of(pod)));
         for pod in found {
@@ -132,7 +128,7 @@ impl NodePods {
         self.complete = true;
     }
 
-    /// Takes a pod of this node as the API has it now.
+    /// Applies the current version of a Pod bound to this node.
     pub fn desire(&mut self, now: Now, pod: Arc<Pod>, out: &mut Vec<NodeCommand>) {
         let metadata = &pod.metadata;
         let (namespace, name) = (metadata.namespace.as_deref(), metadata.name.as_deref());
@@ -145,18 +141,18 @@ impl NodePods {
         self.begin(now, pod, None, out);
     }
 
-    /// The pods that were taken down because a list did not have them, and that the API has after all: a member that has lost its
-    /// power starts from a state that may be a moment old. Nothing is left of them now, and they are to be desired anew.
+    /// Takes the pods that were torn down because of a stale list but still exist, which the caller must add again. After a power loss, a
+    /// member can start from slightly stale state.
     pub fn returned(&mut self) -> Vec<Arc<Pod>> {
         std::mem::take(&mut self.returned)
     }
 
-    /// Notes that the API has no pod of this name for this node.
+    /// Removes the pod with this name, which is no longer bound to this node.
     pub fn remove(&mut self, now: Now, namespace: &str, name: &str, out: &mut Vec<NodeCommand>) {
         self.remove_others(now, (Some(namespace), Some(name)), None, out);
     }
 
-    /// Notes that an object of this namespace is new, changed or gone, which some pods `refer` to.
+    /// Notifies the pods that `refer` to a changed object in this namespace.
     pub fn refresh(
         &mut self,
         now: Now,
@@ -170,18 +166,18 @@ impl NodePods {
         });
     }
 
-    /// Notes that a ClusterTrustBundle is new, changed or gone.
+    /// Handles a ClusterTrustBundle change.
     pub fn refresh_trust(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         self.step_all(now, &PodEvent::ReferencesChanged, out, |it| it.references.trust_bundles);
     }
 
-    /// Notes that the node has other addresses.
+    /// Handles a change of the node's addresses.
     pub fn move_to(&mut self, now: Now, addresses: Vec<IpAddr>, out: &mut Vec<NodeCommand>) {
         self.settings.host_addresses.clone_from(&addresses);
         self.step_all(now, &PodEvent::NodeMoved { addresses }, out, |_| true);
     }
 
-    /// Takes what came of a pod's commands. An answer for a pod that is not here any more is ignored.
+    /// Handles a command result. Results for unknown pods are ignored.
     pub fn hear(&mut self, now: Now, uid: &str, answer: CommandResult, out: &mut Vec<NodeCommand>) {
         match answer {
             CommandResult::Event(event) => self.step(now, uid, event, out),
@@ -198,14 +194,14 @@ impl NodePods {
         }
     }
 
-    /// Notes that time passed; see [`Self::next_wake`].
+    /// Handles expired timers; see [`Self::next_wake`].
     pub fn tick(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         self.step_all(now, &PodEvent::Tick, out, |entry| {
             entry.next_wake().is_some_and(|at| at <= now.monotonic)
         });
     }
 
-    /// Stops all pods, each with its grace but none longer than the limit, and takes no more.
+    /// Stops all pods, with grace periods capped at `limit`, and accepts no new ones.
     pub fn stop(&mut self, now: Now, limit: Duration, out: &mut Vec<NodeCommand>) {
         self.stopping = true;
         self.step_all(now, &PodEvent::NodeStopping { limit }, out, |_| true);
@@ -217,13 +213,13 @@ impl NodePods {
         self.pods.values().filter_map(Entry::next_wake).min()
     }
 
-    /// The pod of this uid.
+    /// Looks up a pod by UID.
     #[must_use]
     pub fn get(&self, uid: &str) -> Option<&PodLifecycle> {
         self.pods.get(uid).map(|entry| &entry.lifecycle)
     }
 
-    /// The pod of this name that the API has.
+    /// Looks up a pod by name, excluding pods removed from the API.
     #[must_use]
     pub fn find(&self, namespace: &str, name: &str) -> Option<&PodLifecycle> {
         let lifecycles = self.pods.values().map(|entry| &entry.lifecycle);
@@ -234,13 +230,13 @@ impl NodePods {
         })
     }
 
-    /// How many pods are here, whatever their state.
+    /// The number of pods in any state.
     #[must_use]
     pub fn count(&self) -> usize {
         self.pods.len()
     }
 
-    /// The node has been told of all its pods once.
+    /// Whether the first pod list has been applied.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.complete
@@ -253,7 +249,7 @@ impl NodePods {
         active.filter(restless).map(|entry| entry.lifecycle.pod())
     }
 
-    /// What the node has for one more pod.
+    /// The allocatable resources and current usage, for admission.
     fn room(&self) -> NodeAllocatable {
         let mut used = Usage::default();
         for entry in self.pods.values().filter(|entry| entry.lifecycle.takes_room()) {
@@ -262,7 +258,7 @@ impl NodePods {
         NodeAllocatable { allocatable: self.allocatable.clone(), used }
     }
 
-    /// Begins with a pod that is not here, or continues from its remains.
+    /// Adds a new pod or adopts a recovered one.
     fn begin(
         &mut self,
         now: Now,
@@ -305,7 +301,7 @@ impl NodePods {
         }
     }
 
-    /// Passes an event on, and looks at wishes for another size if it may have changed them, or the room.
+    /// Delivers an event, and re-evaluates pending resizes if it may have changed them or the free capacity.
     fn step(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let takes_room = |node: &Self| node.get(uid).is_some_and(PodLifecycle::takes_room);
         let took_room = takes_room(self);
@@ -316,7 +312,7 @@ impl NodePods {
         }
     }
 
-    /// Answers all pods that ask for another size, the most important first. What one gives back, another may take.
+    /// Evaluates pending resizes in priority order. Resources that one pod frees can go to another.
     fn judge_wishes(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         let mut any_granted = true;
         while std::mem::take(&mut any_granted) {
@@ -373,7 +369,7 @@ impl NodePods {
         }
     }
 
-    /// Removes the pods of this namespace and name whose uid is another: the API has them no more.
+    /// Removes pods with this namespace and name but a different UID, which no longer exist in the API.
     fn remove_others(
         &mut self,
         now: Now,
@@ -427,7 +423,7 @@ fn uid_of(pod: &Pod) -> &str {
 }
 
 fn references_of(pod: &Pod) -> References {
-    // A view of an object that came as JSON can be written as JSON.
+    // An object decoded from JSON always serializes.
     References::of(&podium_types::to_value(&pod.spec).unwrap_or_default())
 }
 

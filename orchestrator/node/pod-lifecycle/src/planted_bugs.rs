@@ -1,6 +1,6 @@
-//! Known-bad behaviours of a node's pods; see [`podium_types::switched_bugs`].
+//! Injected pod lifecycle bugs for mutation testing; see [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
-    /// What builds and takes down a pod does not wait for what came before.
+    /// Setup and teardown commands do not wait for earlier serial commands.
     BuildOutOfOrder,
 }

@@ -1,9 +1,8 @@
-//! When a container's probes run, and what their results add up to.
+//! Probe scheduling and result thresholds (the kubelet's prober workers).
 //!
-//! A probe runs every period, one run at a time, first after its initial delay. Results count by runs of the same
-//! answer: `failureThreshold` failures in a row make it failed, `successThreshold` successes make it passed, and
-//! anything less keeps what was. Until the startup probe passed the other two do not run. Running the probe, and its
-//! time-out, is the agent's work.
+//! A probe runs once per period after its initial delay, never concurrently with itself. Its state changes after `failureThreshold`
+//! consecutive failures or `successThreshold` consecutive successes. Liveness and readiness probes wait for the startup probe to pass. The
+//! agent executes probes and enforces their timeouts.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ pub(super) struct Probe {
     failure_threshold: u32,
     next_at: Duration,
     in_flight: bool,
-    /// What the last runs agreed on; `None` before the first answer that counts.
+    /// The probe's state. `None` until a threshold is first reached.
     verdict: Option<bool>,
     streak: (bool, u32),
 }
@@ -50,7 +49,7 @@ impl Probe {
         }
     }
 
-    /// Counts one answer; true if the verdict is new.
+    /// Records one result. Returns true if the state changed.
     fn count(&mut self, success: bool) -> bool {
         if self.streak.0 == success {
             self.streak.1 = self.streak.1.saturating_add(1);
@@ -67,7 +66,7 @@ impl Probe {
     }
 }
 
-/// What a probe's answer changes.
+/// The action that a probe result requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeAction {
     /// Nothing, or only the status.
@@ -101,8 +100,8 @@ impl Probes {
         Self { startup, others: liveness.into_iter().chain(readiness).collect() }
     }
 
-    /// Takes over what the status said of an adopted instance, so that a restart of the node program takes no ready
-    /// pod out of its Services.
+    /// Restores probe states from an adopted instance's status, so that a node process restart does not remove ready pods from their
+    /// Services.
     pub(super) fn inherit(&mut self, started: bool, ready: bool) {
         if let Some(startup) = self.startup.as_mut().filter(|_| started) {
             startup.verdict = Some(true);
@@ -119,7 +118,7 @@ impl Probes {
         self.startup.as_ref().is_none_or(|probe| probe.verdict == Some(true))
     }
 
-    /// The container is ready as far as its probes say.
+    /// Whether the probes consider the container ready.
     pub(super) fn ready(&self) -> bool {
         self.started()
             && self
@@ -129,7 +128,7 @@ impl Probes {
                 .all(|probe| probe.verdict == Some(true))
     }
 
-    /// The probes to run now; each is noted as running.
+    /// Returns the due probes and marks them as in flight.
     pub(super) fn due(&mut self, now: Duration) -> Vec<ProbeKind> {
         let mut due = Vec::new();
         for probe in self.eligible() {
@@ -149,7 +148,7 @@ impl Probes {
         startup.chain(others).filter(|probe| !probe.in_flight).map(|probe| probe.next_at).min()
     }
 
-    /// Counts an answer.
+    /// Records a probe result.
     pub(super) fn answer(
         &mut self,
         kind: ProbeKind,
@@ -182,7 +181,7 @@ impl Probes {
         }
     }
 
-    /// Nobody should wait a period for the news that a container which took long to start is ready.
+    /// Makes the readiness probe due now, so that a slow-starting container does not wait another period.
     fn run_others_at_once(&mut self, now: Duration) {
         for probe in &mut self.others {
             if probe.next_at > now && probe.kind == ProbeKind::Readiness {
@@ -293,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_cannot_run_counts_neither_way() {
+    fn unknown_probe_result_is_not_counted() {
         let spec = core::Container {
             liveness_probe: Some(probe(0, 1, 1, 1)),
             ..core::Container::default()

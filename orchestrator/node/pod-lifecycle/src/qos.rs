@@ -1,9 +1,9 @@
-//! The quality-of-service class of a pod: whom the kernel reclaims from first.
+//! Pod quality-of-service (QoS) class, which determines the kernel's reclaim order.
 
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::qos::{self, QosClass};
 
-/// The class that the API gave the pod when it was made; for one that has none yet, what its spec says.
+/// The QoS class from the pod's status, or computed from its spec if unset.
 #[must_use]
 pub fn qos_class(pod: &Pod) -> QosClass {
     let given = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());

@@ -1,8 +1,7 @@
-//! What outlives the node program: the pod's record on disk, and what its shim still holds.
+//! Pod state that survives a node process restart: the on-disk record (checkpoint) and the shim's state.
 //!
-//! The record is written before an instance is handed to the runtime and after one has ended, so that attempts are
-//! never used twice and no end is forgotten. Its encoding is postcard, which does not describe itself: a variant of
-//! [`PodRecord`] is frozen once it has shipped, and a change is a new variant.
+//! The record is written before an instance starts and after it exits, so attempt numbers are never reused and no exit is lost. The
+//! postcard encoding is not self-describing: never change a released variant of [`PodRecord`]; add a new one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,12 +15,11 @@ use super::interface::{Exit, ImageInfo};
 /// A pod's record, by version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PodRecord {
-    /// The first form.
     V1(PodRecordV1),
 }
 
 impl PodRecord {
-    /// The record in the newest form.
+    /// Converts the record to the latest version.
     #[must_use]
     pub fn into_latest(self) -> PodRecordV1 {
         match self {
@@ -29,7 +27,7 @@ impl PodRecord {
         }
     }
 
-    /// The uid of the pod it belongs to.
+    /// The pod's UID.
     #[must_use]
     pub fn uid(&self) -> &str {
         match self {
@@ -37,7 +35,7 @@ impl PodRecord {
         }
     }
 
-    /// The pod's object, as far as the record knows it: its names.
+    /// A minimal Pod with the recorded namespace, name and UID.
     #[must_use]
     pub fn object(&self) -> Pod {
         let Self::V1(PodRecordV1 { uid, namespace, name, .. }) = self;
@@ -49,7 +47,7 @@ impl PodRecord {
     }
 }
 
-/// What a node must not forget about a pod.
+/// The persistent state of a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PodRecordV1 {
     /// The pod's uid.
@@ -60,64 +58,60 @@ pub struct PodRecordV1 {
     pub name: String,
     /// When the node first saw the pod.
     pub started_at: Option<Timestamp>,
-    /// The addresses it last had.
+    /// The last known pod IPs.
     pub addresses: Vec<IpAddr>,
-    /// Containers of both kinds by name.
+    /// Container records, keyed by name.
     pub containers: BTreeMap<String, ContainerRecord>,
 }
 
-/// What a node must not forget about a container.
+/// The persistent state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ContainerRecord {
-    /// The attempt that was handed to the runtime and whose end is not recorded.
+    /// The attempt that was submitted to the runtime and has no recorded exit.
     pub running: Option<u32>,
-    /// How many attempts are used up; the next instance gets this number.
+    /// The number of the next attempt.
     pub next: u32,
-    /// It ended and is not to be started again.
+    /// True if the container has terminated and will not restart.
     pub done: bool,
-    /// The end of the newest attempt, unless a newer one runs.
+    /// The termination of the latest attempt, unless a newer one is running.
     pub ended: Option<Termination>,
-    /// The end of the attempt before that.
+    /// The termination of the previous attempt.
     pub previous: Option<Termination>,
     /// The image the newest attempt was made from.
     pub image: Option<ImageInfo>,
     /// The restart delay that applies, in milliseconds, and when it was last raised.
     pub back_off: Option<(u64, Timestamp)>,
-    /// It ended and waits for that delay; otherwise, if it is to run again, it may at once.
+    /// True while waiting for the restart backoff. Otherwise any restart is immediate.
     pub crash_looping: bool,
 }
 
-/// The end of one instance.
+/// The termination of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Termination {
-    /// Which attempt.
     pub attempt: u32,
-    /// How it ended.
     pub exit: Exit,
-    /// The word that the status shows.
+    /// The reason shown in the status.
     pub reason: String,
 }
 
-/// What is left of a pod's sandbox when the node program starts.
+/// The state of a pod's sandbox when the node process starts.
 #[derive(Debug, Clone, Default)]
 pub struct Sandbox {
-    /// The shim runs and answers.
+    /// True if the shim is running and responds.
     pub alive: bool,
-    /// Every instance the shim's directory knows.
+    /// All instances in the shim's directory.
     pub instances: BTreeMap<super::Instance, InstanceState>,
 }
 
-/// Where an instance stands in its shim.
+/// The state of an instance in its shim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceState {
-    /// Created, its program not started.
+    /// Created but not started.
     Created,
-    /// Running.
     Running {
-        /// When its process was started.
+        /// The process start time.
         started_at: Timestamp,
     },
-    /// Ended.
     Exited(Exit),
 }
 

@@ -1,12 +1,12 @@
-//! Another size for a pod that runs (KEP-1287).
+//! In-place pod resize (KEP-1287).
 //!
 //! ```text
-//! wished ──(the node has room)──> granted ──(containers that must restart have ended)──> in the kernel
-//! the spec   PodResizePending     allocatedResources         PodResizeInProgress         resources of the status
+//! desired ──(fits on the node)──> allocated ──(containers that must restart have exited)──> applied
+//! spec        PodResizePending    allocatedResources        PodResizeInProgress             status resources
 //! ```
 //!
-//! The pod that the machine and its effects go by has the size that was granted, so a container that starts meanwhile takes no more
-//! than that. The status is the only record of it: a restarted node program goes on from what it has reported, and asks again.
+//! The state machine and its commands use the allocated resources, so a container that starts during a resize gets no more than that. The
+//! allocation is stored only in the status: a restarted node process resumes from the reported values and requests the resize again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +21,22 @@ use super::container::{Container, State, StopCause};
 use super::resources::{Resources, pod_requests};
 use super::{Intent, NodeAllocatable, PodCommand, PodLifecycle, Rejection, Stage, events};
 
-/// The condition of a pod whose granted size is not in the kernel yet.
+/// The condition of a pod whose allocated resources are not applied yet.
 pub(super) const IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// What fails is mostly a limit below the memory in use, which a program may give back at any time. A look reads a few files.
+/// Retry interval for a failed resize. The usual cause is a limit below current memory usage, which can drop at any time. A retry reads
+/// only a few files.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 
-/// How far a pod is from the size of its spec.
+/// The progress of a pod's resize.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Resize {
-    /// The pod as the API has it, while that is not granted.
+    /// The desired Pod, while its resources are not allocated.
     wish: Option<Arc<Pod>>,
-    /// Why it is not.
+    /// The reason why the resize is pending.
     refusal: Option<Rejection>,
     step: Step,
-    /// Why the last try has failed.
+    /// The error of the last attempt.
     failure: Option<String>,
 }
 
@@ -50,7 +51,7 @@ enum Step {
     },
 }
 
-/// Whether a pod may have the size of `wish`; `room` counts it as it is. What does not grow always fits.
+/// Admits or rejects a resize. The node's usage includes the pod's current requests. Requests that do not grow always fit.
 pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
     let (has, wanted) = (pod_requests(pod), pod_requests(wish));
     let mut verdict = Ok(());
@@ -72,20 +73,20 @@ pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeAllocatable) -> Result<(),
 }
 
 impl PodLifecycle {
-    /// The pod in the size that it asks its node for. [`PodEvent::SizeJudged`](super::PodEvent::SizeJudged) has to answer at once,
-    /// and again when there may be more room.
+    /// The Pod with its requested resources, if a resize is pending. The caller must respond with
+    /// [`PodEvent::SizeJudged`](super::PodEvent::SizeJudged) immediately, and again when capacity may have been freed.
     #[must_use]
     pub fn wish(&self) -> Option<&Arc<Pod>> {
         let may_change = self.intent == Intent::Run && self.resize.step != Step::Running;
         self.resize.wish.as_ref().filter(|_| may_change)
     }
 
-    /// A status would say now that the pod has what its generation asks for.
+    /// Whether a resize awaits admission. A status sent now would wrongly imply that this generation is applied.
     pub(super) fn awaits_judgement(&self) -> bool {
         self.wish().is_some() && self.resize.refusal.is_none()
     }
 
-    /// Takes all of the API's object but its size.
+    /// Adopts the API's Pod but keeps the allocated resources.
     pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
         if !self.resize.wish.as_ref().is_some_and(|wish| sizes(wish).eq(sizes(&pod))) {
             self.resize.refusal = None;
@@ -103,7 +104,7 @@ impl PodLifecycle {
         self.resize.wish = Some(pod);
     }
 
-    /// Goes on from the size that an earlier run of the node program has reported.
+    /// Resumes from the resources that an earlier node process reported.
     pub(super) fn take_over_size(&mut self) {
         let object = Arc::clone(&self.pod);
         let Some(status) = &object.status else { return };
@@ -115,7 +116,7 @@ impl PodLifecycle {
                 known.size.clone_from(&status.resources);
             }
         }
-        // The kernel may have a size that was never reported, and has been taken back since.
+        // The cgroups may have values that were never reported and have since been reverted in the spec.
         let was_under_way = status.conditions.iter().flatten().any(|it| it.type_ == IN_PROGRESS);
         let unseen = status.observed_generation.zip(object.metadata.generation);
         if was_under_way || unseen.is_some_and(|(seen, newest)| seen < newest) {
@@ -141,12 +142,12 @@ impl PodLifecycle {
                 out.push(events::warning_named(reason, refusal.message.clone()));
                 self.resize.refusal = Some(refusal);
             }
-            // The first refusal stands: a status is not written for each pod that comes and goes.
+            // Keep the first rejection, to avoid a status write whenever another pod starts or stops.
             Err(_) => {}
         }
     }
 
-    /// Brings the granted size into the kernel. False while no container may start, since the sandbox has the old size yet.
+    /// Applies the allocated resources. Returns false while containers must not start because the sandbox still has the old values.
     pub(super) fn drive_resize(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.resize_wake().is_some_and(|at| at <= now.monotonic) {
             self.resize.step = Step::Due;
@@ -172,7 +173,7 @@ impl PodLifecycle {
         !stops
     }
 
-    /// It lives with another amount of something that it says it cannot follow.
+    /// Whether a live container has a changed resource whose resize policy is `RestartContainer`.
     fn must_restart(&self, index: usize) -> bool {
         let known = self.containers.get(index).filter(|known| known.is_alive());
         let (Some(known), Some(spec)) = (known, self.container_spec(index)) else { return false };
@@ -232,7 +233,7 @@ impl PodLifecycle {
     }
 }
 
-/// In the order of the machine's containers.
+/// Each container's resources, in the state machine's order.
 fn sizes(pod: &Pod) -> impl Iterator<Item = Option<&ResourceRequirements>> {
     let all =
         pod.spec.iter().flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
@@ -245,7 +246,7 @@ fn containers_mut(pod: &mut Pod) -> impl Iterator<Item = &mut core::Container> {
         .flat_map(|it| it.init_containers.iter_mut().flatten().chain(&mut it.containers))
 }
 
-/// Request and limit of one resource, however they are spelt.
+/// The parsed request and limit of one resource.
 fn amounts(size: Option<&ResourceRequirements>, name: &str) -> [i64; 2] {
     let lists = size.map_or([None, None], |it| [it.requests.as_ref(), it.limits.as_ref()]);
     lists.map(|list| list.map_or(0, |list| Resources::from(list).get(name)))

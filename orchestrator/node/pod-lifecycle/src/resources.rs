@@ -1,23 +1,22 @@
-//! What pods ask for and what nodes have, as numbers that can be added.
+//! Resource accounting for pod requests and node allocatable.
 //!
-//! Units are the smallest that Kubernetes reserves: thousandths of a CPU, bytes, and whole items of anything else.
-//! Quantities that do not parse count as zero: validation refuses them before they get here. Sums saturate.
+//! Units are millicores, bytes, and whole items for other resources. Unparsable quantities count as zero, since validation rejects them
+//! earlier. Sums saturate.
 
 use std::collections::BTreeMap;
 
 use podium_types::k8s::api::core::v1::{Container, ContainerPort, Node, Pod, PodSpec};
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 
-/// Amounts by name of the resource; absent is zero. CPU is in thousandths, everything else in whole units.
+/// Amounts by resource name, where absent means zero. CPU is in millicores, everything else in whole units.
 ///
-/// What every pod asks for, and how many pods there may be, have fields of their own: whoever compares a pod with thousands of
-/// nodes compares numbers.
+/// CPU, memory and the pod count have dedicated fields, so that comparing a pod with thousands of nodes is fast.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Resources {
     cpu_milli: i64,
     memory_bytes: i64,
     pods: i64,
-    /// By name; none is zero.
+    /// Other resources by name. Zero amounts are not stored.
     others: BTreeMap<String, i64>,
 }
 
@@ -33,7 +32,7 @@ impl Resources {
         }
     }
 
-    /// Thousandths of a CPU.
+    /// CPU in millicores.
     #[must_use]
     pub fn cpu_milli(&self) -> i64 {
         self.cpu_milli
@@ -45,7 +44,7 @@ impl Resources {
         self.memory_bytes
     }
 
-    /// How many pods a node takes; nothing else has any.
+    /// The pod capacity. Nonzero only for nodes.
     #[must_use]
     pub fn pods(&self) -> i64 {
         self.pods
@@ -61,7 +60,7 @@ impl Resources {
         all.into_iter()
     }
 
-    /// Whether `asked` fits into this beside what is `taken`. What is not asked for may be overcommitted.
+    /// Whether a request fits in addition to `taken`. Resources that are not requested may be overcommitted.
     #[must_use]
     pub fn fits(&self, taken: &Self, asked: &Self) -> bool {
         let fits = |all: i64, taken, asked| asked <= 0 || asked <= all.saturating_sub(taken);
@@ -74,7 +73,7 @@ impl Resources {
                 .all(|(name, amount)| fits(self.get(name), taken.get(name), *amount))
     }
 
-    /// Makes the amount of one resource so much.
+    /// Sets the amount of one resource.
     pub fn set(&mut self, name: &str, amount: i64) {
         match name {
             "cpu" => self.cpu_milli = amount,
@@ -94,12 +93,12 @@ impl Resources {
         self.combine(other, i64::saturating_sub);
     }
 
-    /// Makes each amount at least that of the other.
+    /// Sets each amount to the maximum of both.
     pub fn raise(&mut self, other: &Self) {
         self.combine(other, i64::max);
     }
 
-    /// `with` leaves an amount as it is beside zero.
+    /// Combines amounts pairwise. `with(x, 0)` must equal `x`.
     fn combine(&mut self, other: &Self, with: impl Fn(i64, i64) -> i64) {
         self.cpu_milli = with(self.cpu_milli, other.cpu_milli);
         self.memory_bytes = with(self.memory_bytes, other.memory_bytes);
@@ -120,21 +119,21 @@ impl From<&BTreeMap<String, Quantity>> for Resources {
     }
 }
 
-/// When a container runs, which is how its requests count.
+/// A container's type, which determines how its requests count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerRole {
-    /// As long as the pod does.
+    /// Runs for the lifetime of the pod.
     Main,
-    /// By itself, before those.
+    /// Runs to completion before the main containers.
     Init,
-    /// From its turn among the init containers to the end.
+    /// Starts in init container order and runs until the pod terminates.
     Sidecar,
-    /// Once, from when somebody adds it to debug the pod. It reserves nothing.
+    /// Runs once when added for debugging. Reserves no resources.
     Ephemeral,
 }
 
 impl ContainerRole {
-    /// That of one of a pod's `initContainers`.
+    /// The role of an entry in `initContainers`.
     pub(crate) fn of_init(container: &Container) -> Self {
         if container.restart_policy.as_deref() == Some("Always") {
             Self::Sidecar
@@ -144,10 +143,10 @@ impl ContainerRole {
     }
 }
 
-/// What a pod reserves: its containers' requests together or, where larger, what an init container needs beside the
-/// sidecars started before it; plus its overhead. Requests of the pod as a whole replace the sum.
+/// A pod's effective requests: the sum over its containers or, if larger, an init container's requests plus those of earlier sidecars.
+/// Pod-level requests replace the sum, and overhead is added.
 ///
-/// Init containers and sidecars are given in their order.
+/// Init containers and sidecars must be in spec order.
 #[must_use]
 pub fn reserved(
     containers: impl IntoIterator<Item = (ContainerRole, Resources)>,
@@ -181,7 +180,7 @@ pub fn reserved(
     total
 }
 
-/// What a pod reserves; see [`reserved`].
+/// A pod's effective requests; see [`reserved`].
 #[must_use]
 pub fn pod_requests(pod: &Pod) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::default() };
@@ -205,7 +204,7 @@ fn container_requests(container: &Container) -> Resources {
     requests.map(Resources::from).unwrap_or_default()
 }
 
-/// What a node offers to pods.
+/// A node's allocatable resources.
 #[must_use]
 pub fn allocatable(node: &Node) -> Resources {
     let status = node.status.as_ref();
@@ -213,19 +212,18 @@ pub fn allocatable(node: &Node) -> Resources {
     list.map(Resources::from).unwrap_or_default()
 }
 
-/// A port of the node that a pod takes.
+/// A host port used by a pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
-    /// Number.
     pub port: i32,
     /// `TCP`, `UDP`, `SCTP`.
     pub protocol: String,
-    /// The address it is taken on; `0.0.0.0` for all.
+    /// The host IP, or `0.0.0.0` for all addresses.
     pub address: String,
 }
 
 impl HostPort {
-    /// Whether both cannot be taken at once.
+    /// Whether the two host ports conflict.
     #[must_use]
     pub fn conflicts(&self, other: &Self) -> bool {
         let any = |port: &Self| matches!(port.address.as_str(), "0.0.0.0" | "::");
@@ -235,7 +233,7 @@ impl HostPort {
     }
 }
 
-/// The port of the node that a container's port takes, if it takes one. Whatever a pod in the node's own network listens on does.
+/// The host port of a container port, if any. With `hostNetwork`, every container port is a host port.
 #[must_use]
 pub fn host_port(port: &ContainerPort, on_host: bool) -> Option<HostPort> {
     let number = port.host_port.filter(|port| *port > 0);
@@ -256,34 +254,31 @@ pub fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     ports.filter_map(|port| host_port(port, on_host)).collect()
 }
 
-/// What one pod takes of its node.
+/// One pod's resource requests and host ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodRequests {
-    /// What it reserves.
     pub requests: Resources,
-    /// The ports of the node that it takes.
     pub host_ports: Vec<HostPort>,
 }
 
-/// What the pods of one node take together.
+/// The combined requests of a node's pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The sum of their requests.
     pub requests: Resources,
-    /// How many pods.
+    /// The number of pods.
     pub pods: usize,
-    /// The ports of the node that they take, and how many pods each.
+    /// The host ports in use, with the number of pods that use each.
     pub host_ports: BTreeMap<HostPort, usize>,
 }
 
 impl Usage {
-    /// Counts a pod in.
+    /// Adds a pod.
     pub fn add(&mut self, pod: &Pod) {
         let host_ports = pod.spec.as_ref().map(host_ports).unwrap_or_default();
         self.take(&PodRequests { requests: pod_requests(pod), host_ports });
     }
 
-    /// Counts a pod in that needs this.
+    /// Adds a pod with these requests.
     pub fn take(&mut self, needs: &PodRequests) {
         self.pods += 1;
         self.requests.add(&needs.requests);
@@ -292,7 +287,7 @@ impl Usage {
         }
     }
 
-    /// Counts a pod out that was counted in.
+    /// Removes a previously added pod.
     pub fn release(&mut self, needs: &PodRequests) {
         self.pods = self.pods.saturating_sub(1);
         self.requests.subtract(&needs.requests);

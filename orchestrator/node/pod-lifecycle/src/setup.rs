@@ -1,4 +1,4 @@
-//! Making what containers need: volumes, then the sandbox, then its network. And taking over what is there already.
+//! Pod setup (volumes, then sandbox, then network) and adoption of existing sandboxes.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::{Intent, PodLifecycle, Stage, container::monotonic_of, events};
 pub(super) struct SetupStep {
     what: SetupStage,
     progress: Progress,
-    /// Why the volumes did not come at the last attempt.
+    /// The error from the last volume setup attempt.
     obstacle: Option<String>,
 }
 
@@ -38,13 +38,13 @@ enum Progress {
     Due {
         at: Duration,
     },
-    /// `outdated`: something that the command may be missing has come since it began.
+    /// `outdated` is true if a dependency changed after the command started.
     Running {
         outdated: bool,
     },
 }
 
-/// What a setup command brought about.
+/// The result of a successful setup command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SetupResult {
     Volumes,
@@ -52,18 +52,18 @@ pub(super) enum SetupResult {
     Network(Vec<IpAddr>),
 }
 
-/// Which setup command failed.
+/// The setup command that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SetupFailure {
     Volumes,
-    /// That for the volumes, as one is not attached to the node.
+    /// Volume setup failed because a volume is not attached to the node.
     Attachment,
     Sandbox,
     Network,
 }
 
 impl SetupStep {
-    /// The whole setup.
+    /// The first setup step.
     pub(super) fn first() -> Self {
         Self::due(SetupStage::Volumes)
     }
@@ -72,7 +72,7 @@ impl SetupStep {
         Self { what, progress: Progress::Due { at: Duration::ZERO }, obstacle: None }
     }
 
-    /// Why the pod has not got its volumes, if that is what it waits for.
+    /// The volume error that blocks setup, if any.
     pub(super) fn obstacle(&self) -> Option<&str> {
         self.obstacle.as_deref()
     }
@@ -102,7 +102,7 @@ impl PodLifecycle {
         false
     }
 
-    /// A pod on the node's network moves with it.
+    /// Updates the host IPs, and the pod IPs of a `hostNetwork` pod.
     pub(super) fn on_node_moved(&mut self, to: Vec<IpAddr>, now: Now, out: &mut Vec<PodCommand>) {
         let on_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
         if on_host && self.sandbox_ready {
@@ -166,7 +166,7 @@ impl PodLifecycle {
         });
     }
 
-    /// Something that a failed step may have waited for is there: no need to wait for its delay.
+    /// Retries failed steps immediately, because a dependency may have appeared.
     pub(super) fn retry_at_once(&mut self, now: Duration) {
         if let Stage::Setup(step) = &mut self.stage {
             match &mut step.progress {
@@ -181,7 +181,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The shim died: what ran is dead, and a new sandbox is made unless the pod is ending anyway.
+    /// Handles a shim crash: marks the containers as exited, and recreates the sandbox unless the pod is terminating.
     pub(super) fn on_sandbox_lost(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         match &self.stage {
             Stage::Active | Stage::Setup(SetupStep { what: SetupStage::Network, .. }) => {}
@@ -202,7 +202,7 @@ impl PodLifecycle {
         self.rebuild(out);
     }
 
-    /// Goes back to a new sandbox. Init containers run again, as they may have prepared what only the old one had.
+    /// Recreates the sandbox. Init containers run again, because their effects may have been lost with the old one.
     fn rebuild(&mut self, out: &mut Vec<PodCommand>) {
         let main_left = self.containers.iter().any(|known| {
             known.role == super::ContainerRole::Main && !matches!(known.state, State::Done)
@@ -223,7 +223,7 @@ impl PodLifecycle {
         self.stage = Stage::Teardown(TeardownStep::first());
     }
 
-    /// Continues where an earlier run of the node program, or an earlier boot, left off.
+    /// Resumes from the state left by an earlier node process or boot.
     pub(super) fn take_over(
         &mut self,
         record: PodRecord,
@@ -296,8 +296,7 @@ impl PodLifecycle {
                     container.newest = attempt;
                 }
             }
-            // A shim that answers would know it; of one that is dead, the worst is assumed, since a number that was used
-            // must not be used again.
+            // A live shim would list the instance. With a dead shim, assume that it was created, so that its attempt number is not reused.
             None => self.set_state(index, starting(sandbox.is_none_or(|sandbox| !sandbox.alive))),
         }
     }
@@ -326,7 +325,7 @@ impl PodLifecycle {
         }
     }
 
-    /// A container that waited out a delay when the node program ended waits out the rest of it.
+    /// Resumes a restart backoff that was in progress when the node process exited.
     fn resume_crash_loop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let end = self.containers.get(index).and_then(|container| container.ended.clone());
         if let Some(end) = end {
@@ -353,7 +352,7 @@ impl PodLifecycle {
     }
 }
 
-/// Whether a volume holds fields of the pod's own object, of which labels and annotations may change while it runs.
+/// Whether the pod has a downward API volume, whose labels and annotations can change at run time.
 pub(super) fn shows_metadata(pod: &Pod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.any(|volume| {

@@ -1,4 +1,4 @@
-//! Starting containers, watching them run, and deciding what follows their end.
+//! Container start, monitoring and restart policy.
 
 use std::time::Duration;
 
@@ -13,38 +13,38 @@ use super::record::Termination;
 use super::resources::ContainerRole;
 use super::{Intent, PodLifecycle, Stage};
 
-/// On whose account a container ended.
+/// The party responsible for a container's exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExitCause {
-    /// Its own, or nobody's: it counts as a crash.
+    /// The container itself or an unknown cause. Counts as a crash.
     Container,
-    /// The node was shut down or lost power: the pod should be back as soon as the node is, however often.
+    /// Node shutdown or power loss. The container restarts without backoff, however often this happens.
     Node,
 }
 
-/// The end of an instance, to be noted.
+/// An instance exit to record.
 pub(super) struct InstanceExit {
     pub(super) exit: Exit,
     pub(super) reason: &'static str,
     pub(super) fault: ExitCause,
 }
 
-/// What the decision about a next instance depends on.
+/// Inputs of the restart decision.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RestartInputs {
     pub(super) code: i32,
     /// Monotonic.
     pub(super) failed_at: Duration,
-    /// It ran for [`RAN_WELL`], and nothing found fault with it.
+    /// True if the instance ran for [`RAN_WELL`] with no failure detected.
     pub(super) ran_well: bool,
-    /// It was stopped before its work was done, whatever its code says.
+    /// True if the instance was stopped before finishing, regardless of its exit code.
     pub(super) stopped: bool,
     pub(super) fault: ExitCause,
 }
 
 impl PodLifecycle {
-    /// Starts what may start, in the order of the spec: init containers one after the other, then the others, each
-    /// when the one before it has its process and its postStart hook behind it. Ephemeral ones wait for nobody.
+    /// Starts eligible containers in spec order: init containers sequentially, then each other container once its predecessor has started
+    /// and finished its postStart hook. Ephemeral containers do not wait.
     pub(super) fn drive_containers(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         if !self.may_start() {
             return;
@@ -84,7 +84,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Does for every container what is due by the clock.
+    /// Handles the expired timers of all containers.
     pub(super) fn tend(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         for index in 0..self.containers.len() {
             self.tend_fetch(index, now, out);
@@ -225,13 +225,13 @@ impl PodLifecycle {
             (false, 0) => "Completed",
             (false, _) => "Error",
         };
-        // Whoever stops the node is not the container's fault.
+        // An exit during node shutdown is not a crash.
         let fault =
             if self.intent == Intent::Halt { ExitCause::Node } else { ExitCause::Container };
         self.end(index, InstanceExit { exit, reason, fault }, now, out);
     }
 
-    /// Notes the end of the current instance, on disk too, and decides what follows.
+    /// Records and persists the current instance's exit, then decides whether to restart.
     pub(super) fn end(
         &mut self,
         index: usize,
@@ -292,7 +292,7 @@ impl PodLifecycle {
         }
     }
 
-    /// What the container's own rules say of this end, or else its own policy, or else the pod's.
+    /// Whether the container restarts, according to its `restartPolicyRules`, then its own policy, then the pod's.
     pub(super) fn runs_again(&self, index: usize, code: i32, stopped: bool) -> bool {
         let (Some(known), Some(spec)) = (self.containers.get(index), self.container_spec(index))
         else {
@@ -313,8 +313,7 @@ impl PodLifecycle {
             }
     }
 
-    /// Starts the container again: at once the first time, after a good run, and after an end that the node brought about, later after a
-    /// delay.
+    /// Restarts the container. There is no backoff after the first failure, a healthy run or an exit caused by the node.
     fn restart(&mut self, index: usize, after: RestartInputs, now: Now, out: &mut Vec<PodCommand>) {
         let title = self.title();
         let quiet = self.intent != Intent::Run

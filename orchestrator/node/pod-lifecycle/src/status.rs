@@ -1,4 +1,4 @@
-//! The status of the pod as its node reports it.
+//! Pod status generation and merging (compare the kubelet's status manager).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,16 +21,16 @@ use super::resources::ContainerRole;
 use super::start::crash_loop_message;
 use super::{Intent, NODE_LOST, NODE_NOT_READY, PodLifecycle, Stage, container_named, qos_class};
 
-/// Where a pod is in its life. The order is the only one in which a phase may change.
+/// The pod phase. It only advances in variant order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Not all containers have been started.
     Pending,
-    /// All have been, and some run or will run again.
+    /// All containers have started, and some are running or will restart.
     Running,
-    /// All ended well.
+    /// All containers exited successfully.
     Succeeded,
-    /// All ended, and not all well; or the node refused the pod.
+    /// All containers exited and at least one failed, or the node rejected the pod.
     Failed,
 }
 
@@ -55,7 +55,7 @@ impl Phase {
         }
     }
 
-    /// The word of the API.
+    /// The phase's name in the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -67,18 +67,18 @@ impl Phase {
     }
 }
 
-/// The id of an instance as the status shows it: unique in the cluster, and made of what people look for.
+/// The `containerID` of an instance: unique in the cluster, and built from searchable names.
 #[must_use]
 pub fn container_id(pod_uid: &str, instance: &Instance) -> String {
     format!("podium://{pod_uid}.{}", instance.id())
 }
 
-/// The status to write, given the one that stands in the API: a node's own fields are `ours`, other writers' fields
-/// and conditions stay as they are. So does the word that the pod was lost with its node and has been replaced.
+/// Merges the node-owned fields in `ours` into the current status. Preserves other writers' fields and conditions, and a Ready condition
+/// that marks the pod as lost and replaced.
 #[must_use]
 pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
     let known = || current.conditions.iter().flatten();
-    // Whoever was first to end the pod has said why.
+    // The first writer of `DisruptionTarget` keeps its reason.
     let is_disrupted = known().any(|known| known.type_ == DISRUPTED && known.status == "True");
     let said =
         || ours.conditions.iter().flatten().filter(|it| it.type_ != DISRUPTED || !is_disrupted);
@@ -130,15 +130,15 @@ fn says(condition: &PodCondition, reason: &str) -> bool {
     condition.type_ == "Ready" && condition.reason.as_deref() == Some(reason)
 }
 
-/// When to say again what the cluster denies. A node that is taken for dead and still reaches the API must not argue
-/// with the leader as fast as both can write.
+/// Rate limit for re-reporting readiness after the leader marked the pod not ready. A node that is considered down but can reach the API
+/// must not enter a write loop with the leader.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StatusResync {
     last: Option<Duration>,
     due: Option<Duration>,
 }
 
-/// How long a denied status is left alone after it was contradicted.
+/// Minimum interval between readiness resyncs.
 const DISPUTE_PAUSE: Duration = Duration::from_secs(10);
 
 impl StatusResync {
@@ -153,7 +153,7 @@ pub(super) fn whole_seconds(time: Timestamp) -> Timestamp {
 }
 
 impl PodLifecycle {
-    /// The cluster may have denied that the pod is ready, while its node was not heard.
+    /// Schedules a resync if the leader marked the pod not ready because of missed node heartbeats.
     pub(super) fn note_denial(&mut self, now: Now) {
         let status = self.pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -165,7 +165,7 @@ impl PodLifecycle {
         });
     }
 
-    /// Forgets what was reported if it was denied, so that it is reported again.
+    /// Resets the last reported status when a resync is due, so that it is reported again.
     pub(super) fn contradict(&mut self, now: Now) {
         if self.dispute.due.is_some_and(|due| due <= now.monotonic) {
             self.dispute = StatusResync { last: Some(now.monotonic), due: None };
@@ -228,7 +228,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The phase that the containers add up to.
+    /// The phase derived from the container states.
     fn current_phase(&self) -> Phase {
         if self.verdict.is_some() && self.intent >= Intent::Finish && !self.alive() {
             return Phase::Failed;
@@ -331,7 +331,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The pod came so far that a container without an end must have been lost, instead of never started.
+    /// Whether all containers had started, so that one without an exit record must have been lost.
     fn had_all_started(&self) -> bool {
         self.phase >= Phase::Running && self.verdict.is_none() && self.initialized()
     }
@@ -370,7 +370,7 @@ impl PodLifecycle {
 }
 
 impl Container {
-    /// It has never had an instance that started.
+    /// Whether no instance of the container has ever started.
     fn is_unstarted(&self) -> bool {
         let running = match &self.state {
             State::PostStart { .. } | State::Running { .. } | State::Stopping { .. } => true,
@@ -388,7 +388,7 @@ impl Container {
         !running && self.ended.is_none()
     }
 
-    /// The runtime has said that its current instance is there.
+    /// Whether the runtime has confirmed the current instance's creation.
     fn exists(&self) -> bool {
         !matches!(self.state, State::Starting { created: false, .. })
     }
@@ -410,7 +410,7 @@ fn running(run: &RunningInstance) -> core::ContainerState {
     }
 }
 
-/// What stands for a container that never ran in a pod that did, and is over.
+/// The state of a container with no recorded run in a pod that ran and has terminated.
 fn never_found() -> core::ContainerState {
     core::ContainerState {
         terminated: Some(ContainerStateTerminated {

@@ -1,7 +1,7 @@
-//! Stopping containers: one that is to be restarted, or all of a pod that ends.
+//! Graceful container termination, for a restart or for the entire pod.
 //!
-//! A stop is the preStop hook, then the stop signal, then SIGKILL; the grace period covers all three. A pod's stop
-//! first waits, shortly, until the pod is out of every Service.
+//! The sequence is preStop hook, stop signal, SIGKILL, all within the grace period. Pod termination first waits briefly for endpoint
+//! draining.
 
 use std::time::Duration;
 
@@ -14,24 +14,24 @@ use super::start::{ExitCause, InstanceExit};
 use super::teardown::TeardownStep;
 use super::{Intent, PodLifecycle, Rejection, Stage, events};
 
-/// What a container gets after its preStop hook used up the grace: time to see SIGTERM, as in kubelet.
+/// Time to handle SIGTERM after a preStop hook used up the grace period, as in the kubelet.
 const SHORTEST_GRACE: Duration = Duration::from_secs(2);
 
-/// A process that does not die by SIGKILL waits in the kernel; asking again costs nothing and covers a lost command.
+/// SIGKILL retry interval. A surviving process is blocked in the kernel; retrying is free and covers a lost command.
 const KILL_AGAIN: Duration = Duration::from_secs(10);
 
-/// Past the last container's SIGKILL by this much, the whole sandbox is killed.
+/// Delay after the last container's SIGKILL before the entire sandbox is killed.
 const SLACK: Duration = Duration::from_secs(5);
 
-/// What containers get that fill their node's disk, as in kubelet.
+/// Grace period for disk eviction, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
-/// The stop of a whole pod.
+/// The state of a pod's termination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stop {
     began: Duration,
     gate: DrainGate,
-    /// When the sandbox is killed whatever its containers do.
+    /// The deadline at which the sandbox is killed unconditionally.
     limit: Duration,
 }
 
@@ -53,7 +53,7 @@ impl Stop {
 }
 
 impl PodLifecycle {
-    /// Begins the end of the pod if that is what is wanted.
+    /// Starts pod termination if the intent requires it.
     pub(super) fn begin_end(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.intent == Intent::Run {
             return false;
@@ -84,7 +84,7 @@ impl PodLifecycle {
         true
     }
 
-    /// Stops what lives, and goes on to the teardown when nothing does.
+    /// Stops running containers, and proceeds to teardown when none is left.
     pub(super) fn drive_stop(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Stopping(stop) = &mut self.stage else { return false };
         if let DrainGate::Withdrawing { until } = stop.gate
@@ -110,7 +110,7 @@ impl PodLifecycle {
         true
     }
 
-    /// Whether this is a sidecar of a pod that ends, and a container that came after it has not ended.
+    /// Whether this is a sidecar of a terminating pod that must wait for a later container to exit.
     fn serves_others(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))
@@ -118,7 +118,7 @@ impl PodLifecycle {
             && from_here.any(|it| it.role != ContainerRole::Ephemeral && it.is_waited_for())
     }
 
-    /// Ends the pod, unless it is at its end already.
+    /// Evicts the pod unless it is already finishing.
     pub(super) fn on_evicted(&mut self, verdict: Rejection, now: Now, out: &mut Vec<PodCommand>) {
         if self.intent >= Intent::Finish || self.verdict.is_some() {
             return;
@@ -173,7 +173,7 @@ impl PodLifecycle {
         container.state = State::Stopping { run, cause, step, deadline, ready };
     }
 
-    /// Takes the next step of a stop whose time has come.
+    /// Advances a container's stop sequence when its timer expires.
     pub(super) fn tend_stop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let is_held = self.serves_others(index);
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -220,7 +220,7 @@ impl PodLifecycle {
         }
     }
 
-    /// A shorter grace, asked for while containers are being stopped, counts from the beginning of the stop.
+    /// Applies a grace period that was shortened during termination. It counts from the start of termination.
     pub(super) fn shorten_stops(&mut self, now: Now) {
         let grace = self.pod_grace();
         let Stage::Stopping(stop) = &mut self.stage else { return };
@@ -258,7 +258,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Notes that everything which was alive has ended in this way, since the sandbox is gone.
+    /// Marks all live instances as exited because the sandbox is gone.
     pub(super) fn end_all_alive(&mut self, loss: LossCause, now: Now, out: &mut Vec<PodCommand>) {
         self.sandbox_ready = false;
         for index in 0..self.containers.len() {
@@ -266,7 +266,7 @@ impl PodLifecycle {
             if let State::Starting { attempt, created: false, .. } = &container.state
                 && loss == LossCause::Sandbox
             {
-                // The shim would have said that it made it: the number is not used up.
+                // The shim never reported the creation, so the attempt number is still unused.
                 container.next = *attempt;
                 container.state = State::Waiting;
                 self.persist(now, out);
@@ -276,7 +276,7 @@ impl PodLifecycle {
         }
     }
 
-    /// How long the pod's containers have to end.
+    /// The pod's effective grace period.
     fn pod_grace(&self) -> Duration {
         let seconds = if self.removed {
             Some(0)
@@ -292,12 +292,12 @@ impl PodLifecycle {
     }
 }
 
-/// How instances ended whose end no shim recorded.
+/// The cause of exits that no shim recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LossCause {
-    /// Their sandbox was killed whole.
+    /// The entire sandbox was killed.
     Sandbox,
-    /// Their machine stopped, and nothing is known.
+    /// The machine stopped, so the exit status is unknown.
     Machine,
 }
 
@@ -353,7 +353,7 @@ fn killing(cause: StopCause, container: &str) -> String {
     }
 }
 
-/// Says that teardown goes on.
+/// The Event for a failed teardown step, which is retried.
 pub(super) fn failed_kill(message: &str) -> PodCommand {
     events::warning("FailedKillPod", format!("error killing pod: {message}"))
 }

@@ -1,4 +1,4 @@
-//! Taking down what the setup made, and the end of the pod.
+//! Pod teardown (sandbox, network, volumes) and final deletion.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::setup::SetupStep;
 use super::stop::{LossCause, failed_kill};
 use super::{Intent, PodLifecycle, Stage};
 
-/// How often the deletion of the object is asked for again; the API may be without a leader for a while.
+/// Retry interval for deleting the Pod object, since the cluster may temporarily have no leader.
 const DELETE_AGAIN: Duration = Duration::from_secs(10);
 
 /// The step of the teardown that is next or under way.
@@ -34,7 +34,7 @@ enum Progress {
     Running,
 }
 
-/// What a teardown command brought about.
+/// The result of a successful teardown command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TeardownResult {
     Sandbox,
@@ -43,7 +43,7 @@ pub(super) enum TeardownResult {
 }
 
 impl TeardownStep {
-    /// The whole teardown; how far it goes is decided on the way.
+    /// The first teardown step. Later steps depend on the intent at that time.
     pub(super) fn first() -> Self {
         Self { what: TeardownStage::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
     }
@@ -89,7 +89,7 @@ impl PodLifecycle {
                 self.sandbox_ready = false;
                 Some(TeardownStage::Network)
             }
-            // A pod that comes back, in this boot or the next, finds its volumes as it left them.
+            // Keep the volumes of a pod that will restart, in this boot or the next.
             (TeardownStage::Network, TeardownResult::Network) => {
                 (self.intent >= Intent::Finish).then_some(TeardownStage::Volumes)
             }
@@ -141,7 +141,7 @@ impl PodLifecycle {
         out.push(failed_kill(message));
     }
 
-    /// A pod at rest is waked only by its deletion.
+    /// Moves a finished or halted pod on once it is deleted.
     pub(super) fn leave_rest(&mut self, now: Now) -> bool {
         if self.intent < Intent::Delete {
             return false;
@@ -155,7 +155,7 @@ impl PodLifecycle {
         true
     }
 
-    /// Asks for the object's deletion, and forgets the pod when it is gone.
+    /// Requests the object's deletion, and drops the pod once the object is gone.
     pub(super) fn drive_deletion(
         &mut self,
         due: bool,
@@ -173,7 +173,7 @@ impl PodLifecycle {
         false
     }
 
-    /// Nothing starts any more: whoever waited to has come to its end too.
+    /// Marks containers that were waiting to start as done.
     fn close_unstarted(&mut self) {
         for container in &mut self.containers {
             if !container.is_alive() {

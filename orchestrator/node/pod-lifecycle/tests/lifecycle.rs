@@ -1,4 +1,4 @@
-//! The lifecycle of a pod: against a node in miniature, in virtual time.
+//! Pod lifecycle tests against a fake node in virtual time.
 
 #[path = "lifecycle/adoption.rs"]
 mod adoption;

@@ -1,4 +1,4 @@
-//! What a TelemetryExport says, and how its receivers are found and known.
+//! TelemetryExport configuration, with endpoint resolution and TLS trust for its receivers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub struct ExportConfig {
     pub(crate) exclude_namespaces: BTreeSet<String>,
 }
 
-/// All but the first two fields are OTLP's.
+/// A telemetry receiver. All but the first two fields apply only to OTLP.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Receiver {
@@ -39,25 +39,25 @@ pub(crate) struct Traces {
     pub(crate) sampling_rate_per_million: u32,
 }
 
-/// Where a receiver is now.
+/// The current location of a receiver.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ResolvedEndpoint {
     pub(crate) url: Url,
-    /// As its certificate has to say.
+    /// The name that the receiver's certificate must match.
     pub(crate) host: String,
-    /// Of a Service. The machine's name servers do not know those.
+    /// The cluster IP if the host is a Service, which the machine's DNS servers cannot resolve.
     pub(crate) address: Option<IpAddr>,
 }
 
 impl Receiver {
-    /// The error is a sentence.
+    /// Resolves the endpoint. The error is a human-readable message.
     pub(crate) fn place(&self, shipper: &Exporter) -> Result<ResolvedEndpoint, String> {
         let url = Url::parse(&self.endpoint).map_err(|error| error.to_string())?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
         let labels: Vec<&str> = host.split('.').collect();
         let address = match labels[..] {
             [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
-                let none = || format!("{namespace} has no Service {name} with a cluster IP");
+                let none = || format!("namespace {namespace} has no Service {name} with a cluster IP");
                 Some(shipper.cluster.service(namespace, name).ok_or_else(none)?)
             }
             _ => None,

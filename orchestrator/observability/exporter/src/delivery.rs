@@ -1,4 +1,5 @@
-//! From a reader to a receiver: one batch at a time, tried again ever more rarely until it is taken or refused for good.
+//! Telemetry delivery: sends one batch at a time, and retries with exponential backoff until the receiver accepts or permanently rejects
+//! it.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -14,18 +15,18 @@ use crate::reader::Reader;
 use crate::syslog::Syslog;
 use crate::{Exporter, syslog};
 
-/// Between two looks at files that had nothing more; and between two writes of the bookmarks, so that much comes twice after a crash.
+/// The interval for polling idle files and for saving bookmarks. This much data is sent twice after a crash.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Between two attempts.
+/// Initial and maximum retry backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
-/// For one attempt: a batch has half a MiB, or one at worst.
+/// Timeout per attempt. A batch is 0.5 MiB, or 1 MiB at worst.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Why a batch was not taken, in a sentence.
+/// A delivery failure with a human-readable message.
 pub(crate) enum Failure {
-    /// It may be, later.
+    /// A transient failure; a retry may succeed.
     Passing(String),
-    /// Not this one, ever.
+    /// The batch is permanently rejected.
     Final(String),
 }
 
@@ -35,7 +36,7 @@ impl From<String> for Failure {
     }
 }
 
-/// What has come of sending, for each receiver and signal.
+/// Delivery counters by receiver and signal.
 #[derive(Debug)]
 pub struct StatsByReceiver(Series<2, DeliveryStats>);
 
@@ -47,14 +48,14 @@ struct DeliveryStats {
     is_troubled: bool,
 }
 
-/// A receiver, and what is ready for it.
+/// The client for a receiver.
 enum Transport<'a> {
     Otlp(Otlp<'a>, &'static str),
     Syslog(Syslog<'a>),
 }
 
 impl Exporter {
-    /// Does what an export says, until the future is dropped.
+    /// Exports telemetry as configured until the future is dropped.
     pub async fn ship(self: &Arc<Self>, export: &ExportConfig) {
         let of_otlp = export.otlp.as_ref();
         let traces = of_otlp.and_then(|receiver| receiver.traces);
@@ -62,7 +63,7 @@ impl Exporter {
         let logs = of_otlp.filter(|receiver| receiver.logs != Some(false));
         let logs = logs.map(|receiver| Transport::Otlp(Otlp::new(self, receiver), "logs"));
         let messages = export.syslog.as_ref().map(|it| Transport::Syslog(Syslog::new(self, it)));
-        // They end only when the program does.
+        // These run until the process exits.
         let _ = tokio::join!(
             self.ship_logs(export, logs),
             self.ship_logs(export, messages),
@@ -71,16 +72,16 @@ impl Exporter {
         pending::<()>().await;
     }
 
-    /// Writes the metrics of sending.
+    /// Writes the exporter's metrics.
     pub fn write(&self, page: &mut Exposition) {
         let StatsByReceiver(tallies) = &self.tallies;
-        page.counter("podium_export_sent_total", "Lines or spans that their receiver has taken.");
+        page.counter("podium_export_sent_total", "Log lines or spans accepted by the receiver.");
         tallies.each(|labels, tally| page.count(labels, tally.sent));
-        page.counter("podium_export_refused_total", "Those that it has refused for good.");
+        page.counter("podium_export_refused_total", "Log lines or spans permanently rejected by the receiver.");
         tallies.each(|labels, tally| page.count(labels, tally.refused));
-        page.counter("podium_export_failures_total", "Attempts that had to be made again.");
+        page.counter("podium_export_failures_total", "Export attempts that failed and were retried.");
         tallies.each(|labels, tally| page.count(labels, tally.failures));
-        page.counter("podium_export_dropped_spans_total", "Spans that found no room to wait.");
+        page.counter("podium_export_dropped_spans_total", "Spans dropped because the export queue was full.");
         page.count(&[], self.spans.dropped());
     }
 
@@ -129,7 +130,7 @@ impl Exporter {
         }
     }
 
-    /// Trouble is said when it begins and when it is over: what is said is a line that wants to be sent, too.
+    /// Sends a batch with retries. Only the start and end of an outage are logged, because each log line must be exported too.
     async fn insist(&self, way: &mut Transport<'_>, body: Vec<u8>, count: usize) {
         let (body, mut pause) = (bytes::Bytes::from(body), RETRY.0);
         let labels @ [receiver, signal] = way.labels();
@@ -140,7 +141,7 @@ impl Exporter {
                     Transport::Syslog(syslog) => syslog.send(&body).await,
                 }
             };
-            let late = |_| Err(format!("no answer within {PATIENCE:?}").into());
+            let late = |_| Err(format!("no response within {PATIENCE:?}").into());
             let sent = timeout(PATIENCE, sending).await.unwrap_or_else(late);
             let mut was_troubled = false;
             self.tallies.0.change(labels, |tally| {
@@ -154,12 +155,12 @@ impl Exporter {
                 }
             });
             match (&sent, was_troubled) {
-                (Ok(()), true) => tracing::info!(receiver, signal, "telemetry is taken again"),
+                (Ok(()), true) => tracing::info!(receiver, signal, "telemetry export recovered"),
                 (Err(Failure::Final(why)), false) => {
-                    tracing::warn!(receiver, signal, why, "telemetry is refused");
+                    tracing::warn!(receiver, signal, why, "telemetry batch rejected by the receiver");
                 }
                 (Err(Failure::Passing(why)), false) => {
-                    tracing::warn!(receiver, signal, why, "telemetry has to wait");
+                    tracing::warn!(receiver, signal, why, "telemetry export failed; retrying");
                 }
                 (Ok(()), false) | (Err(_), true) => {}
             }

@@ -1,20 +1,20 @@
-//! Sends the logs of this machine and its pods, and the spans of its API, to whom the TelemetryExport names.
+//! Telemetry exporter (log shipper): sends machine logs, pod logs and API server trace spans to the OTLP and syslog receivers of the
+//! TelemetryExport.
 //!
 //! ```text
-//!   files of shims ──┐                     ┌─► otlp ────► a receiver
-//!   flight recorder ─┴─► reader ─ a batch ─┤                  ▲
-//!                          ▲               └─► syslog ─► …    └── otlp ◄── spans
-//!                      bookmarks ◄── when the batch was taken
+//! container log files ─┐                   ┌─► syslog ─► receiver
+//! flight recorder ─────┴─► reader ─ batch ─┴─► otlp ───► receiver ◄── otlp ◄── spans
 //! ```
 //!
-//! The files are the queue. Each receiver has a reader and bookmarks of its own, and one batch in memory.
+//! The log files act as the queue. Each receiver has its own reader, one batch in memory, and bookmarks (file offsets) that advance when a
+//! batch is accepted.
 //!
 //! # Invariants
 //!
-//! - Nobody waits for a receiver but who sends to it.
-//! - A bookmark on the disk is never ahead of what was taken, or refused for good. So a line may come twice, and one that is still in
-//!   its file is not left out.
-//! - Without a TelemetryExport none of this runs.
+//! - A slow receiver blocks only the task that sends to it.
+//! - A persisted bookmark never passes data that has not been accepted or permanently rejected. Delivery is therefore at least once for
+//!   lines still on disk.
+//! - Nothing runs without a TelemetryExport.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -34,40 +34,39 @@ use serde_json::Value;
 pub use config::ExportConfig;
 pub use delivery::StatsByReceiver;
 
-/// What the node knows of the cluster.
+/// Lookups in the node's view of the cluster.
 pub trait Cluster: Send + Sync {
-    /// The pod of this name, while there is one.
+    /// Returns the named pod, if it still exists.
     fn pod(&self, namespace: &str, name: &str) -> Option<Value>;
 
     /// The cluster IP of a Service.
     fn service(&self, namespace: &str, name: &str) -> Option<IpAddr>;
 }
 
-/// Where things are on the disk.
+/// The directories that the exporter uses.
 #[derive(Debug, Clone)]
 pub struct LogDirs {
-    /// The logs of pods.
+    /// Pod logs.
     pub pods: PathBuf,
-    /// Where they go when their pod is deleted.
+    /// Logs of deleted pods.
     pub deleted_pods: PathBuf,
     /// The flight recorder.
     pub recorder: PathBuf,
-    /// How far each receiver has got.
+    /// The saved read positions of each receiver.
     pub bookmarks: PathBuf,
 }
 
-/// See the crate.
+/// Exports one machine's logs and traces.
 pub struct Exporter {
     /// This machine's name.
     pub node: String,
-    /// What it reads and writes.
     pub folders: LogDirs,
-    /// The authorities of the machine's config, in PEM; they count as public ones.
+    /// CA certificates from the machine config, in PEM. They are trusted like public CAs.
     pub own_authorities: String,
-    /// Whose pods, and whose Services.
+    /// Used to look up pods and Services.
     pub cluster: Arc<dyn Cluster>,
-    /// Where the API leaves its spans.
+    /// The queue of API server spans.
     pub spans: Arc<Spans>,
-    /// What has come of it.
+    /// Delivery counters.
     pub tallies: StatsByReceiver,
 }

@@ -1,4 +1,4 @@
-//! OTLP over HTTP, in its JSON encoding, with the attributes of OpenTelemetry's semantic conventions.
+//! OTLP/HTTP exporter with JSON encoding. Attributes follow the OpenTelemetry semantic conventions.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ use crate::config::{Receiver, ResolvedEndpoint};
 use crate::delivery::Failure;
 use crate::reader::{Batch, Container, Kind, Line, Source};
 
-/// An answer is read only so that its connection can be used again.
+/// Response size limit. The body is read only so that the connection can be reused.
 const ANSWER_BYTES: usize = 64 * 1024;
-/// No object has a longer name.
+/// The maximum length of an object name.
 const NAME_BYTES: usize = 253;
 
-/// The way to one receiver.
+/// The OTLP client for one receiver.
 pub(crate) struct Otlp<'a> {
     shipper: &'a Exporter,
     receiver: &'a Receiver,
-    /// It keeps its connection for as long as the receiver stays there.
+    /// Reused, with its connection, while the resolved endpoint is unchanged.
     client: Option<(ResolvedEndpoint, Client)>,
 }
 
@@ -35,7 +35,8 @@ impl<'a> Otlp<'a> {
         Self { shipper, receiver, client: None }
     }
 
-    /// `signal` is `logs` or `traces`. A wrong address or password loses nothing, so only what is about the batch itself is final.
+    /// Posts a batch. `signal` is `logs` or `traces`. Only errors about the batch itself are permanent, so a wrong address or password
+    /// loses no data.
     pub(crate) async fn post(&mut self, signal: &str, body: Bytes) -> Result<(), Failure> {
         let url = format!("{}/v1/{signal}", self.receiver.endpoint.trim_end_matches('/'));
         let mut request = self.client()?.post(url).header("content-type", "application/json");
@@ -49,7 +50,7 @@ impl<'a> Otlp<'a> {
         {
             bytes += piece.len();
         }
-        let why = format!("it answers {}", answer.status());
+        let why = format!("receiver returned HTTP {}", answer.status());
         match answer.status().as_u16() {
             200..=299 => Ok(()),
             400 | 413 | 422 => Err(Failure::Final(why)),
@@ -64,7 +65,7 @@ impl<'a> Otlp<'a> {
         }
         let tls = ClientConfig::clone(&*self.receiver.tls(self.shipper)?);
         let client = Client::builder().tls_backend_preconfigured(tls).user_agent("podium");
-        // Its headers are for nobody else.
+        // Do not follow redirects, which could leak the configured headers.
         let mut client = client.redirect(Policy::none()).proxy(Proxy::from_env().for_reqwest());
         if let Some(address) = place.address {
             client = client.no_proxy().resolve(&place.host, SocketAddr::new(address, 0));
@@ -74,7 +75,7 @@ impl<'a> Otlp<'a> {
     }
 }
 
-/// An ExportLogsServiceRequest. Each line is made text at once: as values they would take ten times the room.
+/// Encodes an ExportLogsServiceRequest. Each line is serialized immediately, because JSON values would use ten times the memory.
 pub(crate) fn logs(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
     let each = batch.sources.iter().map(|(source, lines)| {
         let own = match source {
@@ -87,9 +88,9 @@ pub(crate) fn logs(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
     format!(r#"{{"resourceLogs":[{}]}}"#, each.collect::<Vec<_>>().join(",")).into_bytes()
 }
 
-/// An ExportTraceServiceRequest.
+/// Encodes an ExportTraceServiceRequest.
 pub(crate) fn traces(shipper: &Exporter, spans: Vec<Span>) -> Vec<u8> {
-    // As Kubernetes' server calls itself.
+    // The service name that kube-apiserver uses.
     let own = vec![("service.name", "apiserver".into())];
     let all = resource(shipper, own, ["scopeSpans", "spans"], spans.into_iter().map(span));
     format!(r#"{{"resourceSpans":[{all}]}}"#).into_bytes()
@@ -111,7 +112,7 @@ fn resource(
     )
 }
 
-/// What it belongs to is known while its pod is there.
+/// Returns a container's resource attributes. Owner attributes are available only while the pod exists.
 fn of_container(shipper: &Exporter, container: &Container) -> Attributes {
     let Container { namespace, pod, uid, name, attempt } = container;
     let mut all: Attributes = vec![
@@ -130,13 +131,14 @@ fn of_container(shipper: &Exporter, container: &Container) -> Attributes {
     all
 }
 
-/// A tenant may call an owner anything. A batch has room for a name, without what JSON makes six bytes of.
+/// Bounds a tenant-controlled name so that it fits the batch: truncates it and strips control characters, which JSON expands to six bytes
+/// each.
 fn short(name: &str) -> Value {
     let end = (0..=NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
     name[..end].replace(char::is_control, "").into()
 }
 
-/// From the nearest on.
+/// Returns the pod's owners, starting with the direct owner.
 fn owners(pod: &Value) -> Vec<(&'static str, &str)> {
     let Some(owner) = object::controller_of(pod) else { return Vec::new() };
     let key = match owner.kind {
@@ -146,7 +148,7 @@ fn owners(pod: &Value) -> Vec<(&'static str, &str)> {
         "StatefulSet" => "k8s.statefulset.name",
         _ => return Vec::new(),
     };
-    // A node has no ReplicaSets. One of a Deployment is named after it and the hash of its template.
+    // Nodes do not cache ReplicaSets. A Deployment's ReplicaSet is named after the Deployment plus the template hash.
     let hash = object::label(pod, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
     let deployment = hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-'));
     [(key, owner.name)]
@@ -190,7 +192,7 @@ fn span(Span { ids, name, began, time, code, attributes: own }: Span) -> Value {
     })
 }
 
-/// Texts and whole numbers.
+/// Encodes string and integer attributes.
 fn attributes(all: Attributes) -> Value {
     let attribute = |(key, value): (&str, Value)| match value {
         Value::Number(number) => json!({"key": key, "value": {"intValue": number.to_string()}}),
@@ -199,7 +201,7 @@ fn attributes(all: Attributes) -> Value {
     all.into_iter().map(attribute).collect()
 }
 
-/// An error with all its causes.
+/// Formats an error with all its causes.
 fn sentence(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_cut_between_letters() {
+    fn name_is_truncated_at_a_character_boundary() {
         assert_eq!(short("web"), "web");
         assert_eq!(short("w\u{1}eb"), "web");
         assert_eq!(short(&"é".repeat(500_000)), "é".repeat(126));

@@ -1,4 +1,4 @@
-//! What one receiver has not got yet, in batches. Everything here blocks.
+//! Log reader: batches the lines that one receiver has not received yet. All calls block.
 
 mod machine;
 mod pods;
@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::Exporter;
 
-/// A batch is full with so much text, as JSON spells it. No more is read of a log at once.
+/// Maximum JSON-escaped text per batch. Also the size limit of a single read.
 const BATCH_BYTES: usize = 128 * 1024;
 const BATCH_LINES: usize = 2000;
-/// It is full too when it takes so much as OTLP. The last read may add six times [`BATCH_BYTES`]: that stays below the MiB that proxies
-/// take by default.
+/// A batch is also full at this estimated OTLP size. The last read may add six times [`BATCH_BYTES`], which stays below the 1 MiB default
+/// body limit of proxies.
 const BODY_BYTES: usize = 224 * 1024;
-/// What OTLP puts around a line, and around a source, at most.
+/// Maximum OTLP overhead per line and per source.
 const AROUND_LINE: usize = 144;
 const AROUND_SOURCE: usize = 4096;
 
-/// Lines, by who has said them.
+/// Log lines grouped by source.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) sources: Vec<(Source, Vec<Line>)>,
@@ -40,7 +40,7 @@ pub(crate) enum Source {
     Container(Container),
 }
 
-/// One attempt of one.
+/// One run (restart attempt) of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Container {
     pub(crate) namespace: String,
@@ -57,7 +57,7 @@ pub(crate) struct Line {
     pub(crate) text: String,
 }
 
-/// Of a container it is known where it wrote, of the node how it meant it.
+/// The output stream of a container's line, or the severity of a node's line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Stdout,
@@ -69,7 +69,7 @@ pub(crate) enum Kind {
     Unknown,
 }
 
-/// How far a receiver has got. Later versions read it: fields are only added.
+/// A receiver's persisted read positions. Later versions read this format, so fields may only be added.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Checkpoints {
@@ -77,7 +77,7 @@ struct Checkpoints {
     machine: machine::Checkpoint,
 }
 
-/// See the module.
+/// Reads machine and pod logs for one receiver.
 pub(crate) struct Reader {
     shipper: Arc<Exporter>,
     file: PathBuf,
@@ -91,7 +91,7 @@ impl Batch {
         self.lines
     }
 
-    /// If so, there may be more at once.
+    /// Returns whether the batch is full, in which case more lines may be available immediately.
     pub(crate) fn is_full(&self) -> bool {
         let body = self.bytes + self.lines * AROUND_LINE + self.sources.len() * AROUND_SOURCE;
         self.bytes >= BATCH_BYTES || self.lines >= BATCH_LINES || body >= BODY_BYTES
@@ -108,7 +108,7 @@ impl Batch {
     }
 }
 
-/// What a text takes in JSON.
+/// Returns the length of a string after JSON escaping.
 fn escaped_bytes(text: &str) -> usize {
     let each = text.bytes().map(|byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
@@ -119,7 +119,7 @@ fn escaped_bytes(text: &str) -> usize {
 }
 
 impl Reader {
-    /// Goes on where the receiver of this name was. Without bookmarks that can be read, it begins with all that is there.
+    /// Resumes from the named receiver's bookmarks. If they are missing or unreadable, starts with all available logs.
     pub(crate) fn open(shipper: Arc<Exporter>, name: &str, excluded: BTreeSet<String>) -> Self {
         let file = shipper.folders.bookmarks.join(name).with_extension("json");
         let marks = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -130,24 +130,24 @@ impl Reader {
         &self.shipper
     }
 
-    /// The next batch; it may be empty. The one before has to be done with.
+    /// Reads the next batch, which may be empty. Delivery of the previous batch must have finished.
     pub(crate) fn read(&mut self) -> Batch {
         let (mut batch, folders) = (Batch::default(), &self.shipper.folders);
         self.marks.machine.read(&folders.recorder, &mut batch);
         match self.marks.pods.read(folders, &self.excluded, &mut batch) {
             Ok(has_moved) => self.has_moved |= has_moved,
-            Err(error) => tracing::debug!(%error, "the logs of pods cannot be looked through"),
+            Err(error) => tracing::debug!(%error, "cannot scan pod logs"),
         }
         self.has_moved |= batch.count() > 0;
         batch
     }
 
-    /// Whether there is something to save.
+    /// Returns whether the bookmarks have unsaved changes.
     pub(crate) fn has_moved(&self) -> bool {
         self.has_moved
     }
 
-    /// Writes the bookmarks, without waiting for the disk. On one that is full they stay behind, and sending goes on.
+    /// Saves the bookmarks without fsync. If the disk is full they stay stale, and export continues.
     pub(crate) fn save(mut self) -> Self {
         let write = || -> io::Result<()> {
             let new = self.file.with_extension("new");
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_fills_a_batch_as_json_spells_it() {
+    fn batch_size_counts_json_escaped_text() {
         let all: String = ('\0'..='é').collect();
         assert_eq!(escaped_bytes(&all) + 2, serde_json::to_string(&all).expect("JSON").len());
         let (mut batch, text) = (Batch::default(), "\u{1}".repeat(BATCH_BYTES / 5));

@@ -1,7 +1,7 @@
-//! Syslog (RFC 5424): over TLS (RFC 5425), over TCP with the same frames (RFC 6587), or over UDP (RFC 5426).
+//! Syslog exporter (RFC 5424) over TLS (RFC 5425), TCP with the same framing (RFC 6587), or UDP (RFC 5426).
 //!
-//! Syslog has no answers. So each batch has a connection of its own, and counts as taken when the receiver, having read to its end, has
-//! closed it too. Over UDP it counts unless the receiver's machine says that nobody listens.
+//! Syslog has no acknowledgements. Each batch therefore uses its own connection, and counts as delivered when the receiver has read to the
+//! end and closed its side. Over UDP it counts as delivered unless the receiving host reports the port unreachable.
 
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,20 +20,20 @@ use crate::config::{Receiver, ResolvedEndpoint};
 use crate::delivery::Failure;
 use crate::reader::{Batch, Kind, Source};
 
-/// Names our structured data. The number is the one that RFC 5612 sets aside for those who have none of their own.
+/// The structured data ID. It uses the enterprise number reserved by RFC 5612, since Podium has none.
 const DATA: &str = "k8s@32473";
-/// What every receiver should take in one datagram (RFC 5426).
+/// The datagram size that every receiver should accept (RFC 5426).
 const DATAGRAM_BYTES: usize = 2048;
-/// After so many datagrams there is a breath: a receiver's socket holds some hundreds.
+/// Datagrams sent between pauses. A receiver's socket buffer holds a few hundred.
 const BURST: usize = 32;
-/// For the word that nobody listens.
+/// Time to wait for an ICMP port unreachable error.
 const ECHO: Duration = Duration::from_millis(100);
 
-/// The way to one receiver.
+/// The syslog client for one receiver.
 pub(crate) struct Syslog<'a> {
     shipper: &'a Exporter,
     receiver: &'a Receiver,
-    /// It remembers sessions, so only the first handshake is a whole one.
+    /// Kept for TLS session resumption, so that only the first handshake is a full one.
     tls: Option<Arc<ClientConfig>>,
 }
 
@@ -42,7 +42,7 @@ impl<'a> Syslog<'a> {
         Self { shipper, receiver, tls: None }
     }
 
-    /// Sends what [`messages`] has made.
+    /// Sends the frames produced by [`messages`].
     pub(crate) async fn send(&mut self, frames: &[u8]) -> Result<(), Failure> {
         let place = self.receiver.place(self.shipper)?;
         if place.url.scheme() == "tls" && self.tls.is_none() {
@@ -68,7 +68,7 @@ impl<'a> Syslog<'a> {
     }
 }
 
-/// One that closes before it has read all resets the connection.
+/// Writes the frames and waits for a clean close. A receiver that closes before reading everything resets the connection.
 async fn hand_over(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
@@ -76,10 +76,10 @@ async fn hand_over(
     stream.write_all(frames).await?;
     stream.shutdown().await?;
     match stream.read_u8().await {
-        // Also of TLS that is closed without a word, as many do.
+        // Also covers a TLS close without close_notify, which is common.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
         Err(error) => Err(error),
-        Ok(_) => Err(io::Error::other("it answers, so it is no receiver of syslog")),
+        Ok(_) => Err(io::Error::other("endpoint sent a response, so it is not a syslog receiver")),
     }
 }
 
@@ -106,12 +106,12 @@ fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
     str::from_utf8(message).ok()
 }
 
-/// A message for each line, each behind its length: nothing that a pod writes begins another.
+/// Encodes one length-prefixed message per line, so that pod output cannot inject another message.
 #[allow(clippy::arithmetic_side_effects, reason = "facility and severity are small constants")]
 pub(crate) fn messages(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
     let mut frames = Vec::new();
     for (source, lines) in &batch.sources {
-        // Names of Kubernetes have nothing that would have to be escaped.
+        // Kubernetes names contain no characters that need escaping.
         let (facility, program, data) = match source {
             Source::Machine("kernel") => (0, "kernel", "-".to_owned()),
             Source::Machine(program) => (3, *program, "-".to_owned()),

@@ -1,12 +1,13 @@
-//! What this machine says goes to two others, so that the last words of a dead one can be read.
+//! Crash log replication (comparable to netconsole): streams this machine's kernel log to two peers, so that it can be read after the
+//! machine dies.
 //!
 //! ```text
-//!  kernel's log ── LastWords ── podium-record/1 ──► Copies ── /var/lib/podium/recorder/of/<machine>
+//! kernel log ── replicator ── podium-record/1 ──► receiver ── /var/lib/podium/recorder/of/<machine>
 //! ```
 //!
-//! The kernel's log is all that waits: a new session begins with whatever it still has and the other machine does not. Each part is
-//! answered when it is kept, and no sooner than [`receiver`] wants more. This program's own words are among what is said, so nothing here
-//! speaks of single parts.
+//! The kernel ring buffer is the only queue: a new session starts with the buffered lines that the peer lacks. Each batch is acknowledged
+//! once it is stored and the rate limit of [`receiver`] allows. This process's own output is replicated too, so the module never logs per
+//! batch.
 
 mod kernel_log;
 mod receiver;
@@ -35,23 +36,23 @@ use tokio::time::sleep;
 pub use kernel_log::KernelLog;
 pub use receiver::PeerLogs;
 
-/// One of them may be lost together with the machine.
+/// The number of peers that store the log. One may fail together with this machine.
 const KEEPERS: usize = 2;
-/// More than a part with the longest line.
+/// Frame size limit; larger than a batch that includes the longest line.
 const FRAME_BYTES: usize = 64 * 1024;
-/// How long the other end may take for what it owes.
+/// Timeout for sending a frame or receiving an expected one.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Until a machine that is not there is tried again.
+/// Delay before retrying an unreachable peer.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Until one that has refused is asked again.
+/// Delay before retrying a peer that refused to store the log.
 const FORGIVENESS: Duration = Duration::from_secs(600);
 
-/// What a machine says of itself. The order of variants and fields is the format.
+/// A message from the sending machine. The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum LogMessage {
-    /// Which boot it is about. Comes first.
+    /// Identifies the boot. Sent first.
     Boot(Boot),
-    /// What was said, in order.
+    /// Log lines, in order.
     Lines(Vec<Line>),
 }
 
@@ -60,21 +61,21 @@ struct Boot {
     id: String,
     version: String,
     kernel: String,
-    /// The id of the boot before it, and how that ended.
+    /// The previous boot's ID and the reason it ended.
     before: Option<(String, String)>,
 }
 
-/// The answer to each. The order of variants and fields is the format.
+/// The response to each message. The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum LogAck {
-    /// What was said up to then is kept.
+    /// All lines up to this timestamp are stored.
     Kept { until: Option<Duration> },
-    /// It cannot be kept here. Nothing comes after it.
+    /// The receiver cannot store the log. This ends the session.
     Refused { why: String },
 }
 
-/// Who keeps the words of a machine: of these the first two that can. They are the others in the order of their names, from its own
-/// name on, so that each keeps as much as the next.
+/// Returns the candidates to store a machine's log; the first two that can are used. They follow the machine in name order, wrapping
+/// around, which spreads the load evenly.
 pub fn keepers<'a>(of: &'a str, machines: &'a MachineDirectory) -> impl Iterator<Item = &'a str> {
     let after = machines.range::<str, _>((Bound::Excluded(of), Bound::Unbounded));
     let before = machines.range::<str, _>((Bound::Unbounded, Bound::Excluded(of)));
@@ -82,19 +83,19 @@ pub fn keepers<'a>(of: &'a str, machines: &'a MachineDirectory) -> impl Iterator
     others.map(|(name, _)| name.as_str())
 }
 
-/// This machine, and the way to the others.
+/// Replicates this machine's log to its peers.
 #[derive(Clone)]
 pub struct CrashLogReplicator {
-    /// Its name.
+    /// This machine's name.
     pub name: String,
     /// The other machines.
     pub peers: Arc<Peers>,
-    /// Their keys.
+    /// The machine directory, which has the peers' keys.
     pub machines: watch::Receiver<MachineDirectory>,
 }
 
 impl CrashLogReplicator {
-    /// Tells two others all that is said in this boot; never returns.
+    /// Replicates this boot's log to two peers. Never returns.
     pub fn run(mut self, machine: MachineStatus) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let boot = Arc::new(this_boot(machine).await);
@@ -122,7 +123,7 @@ impl CrashLogReplicator {
                 tokio::select! {
                     Ok(()) = self.machines.changed() => {}
                     Some(ended) = tasks.join_next() => {
-                        // Otherwise it was not wanted any more.
+                        // An error means that the session was cancelled as no longer needed.
                         if let Ok(name) = ended {
                             sessions.remove(&name);
                             refused.insert(name);
@@ -140,7 +141,7 @@ impl CrashLogReplicator {
         able.take(KEEPERS).map(str::to_owned).collect()
     }
 
-    /// Tells one machine, over one session after the other, until it refuses.
+    /// Streams the log to one peer, reconnecting as needed, until the peer refuses it.
     async fn tell(&self, keeper: &str, boot: &Boot) {
         loop {
             let told = async {
@@ -151,16 +152,16 @@ impl CrashLogReplicator {
             };
             match told.await {
                 Ok(why) => {
-                    return tracing::info!(keeper, "does not keep this machine's words: {why}");
+                    return tracing::info!(keeper, "peer refused to store this machine's crash log: {why}");
                 }
-                Err(error) => tracing::debug!(keeper, error, "does not hear this machine's words"),
+                Err(error) => tracing::debug!(keeper, error, "cannot send the crash log to peer"),
             }
             sleep(PAUSE).await;
         }
     }
 }
 
-/// What is known of this boot and the one before it.
+/// Collects metadata about the current and previous boots.
 async fn this_boot(machine: MachineStatus) -> Boot {
     let MachineStatus { boot_id: id, version, kernel, .. } = machine;
     let this = id.clone();
@@ -172,7 +173,7 @@ async fn this_boot(machine: MachineStatus) -> Boot {
     Boot { id, version, kernel, before: before.await.unwrap_or_default() }
 }
 
-/// Tells all that the log has and the other machine does not; returns why that machine does not keep it.
+/// Streams the lines that the peer lacks. Returns the peer's reason if it refuses them.
 async fn tell_on(
     mut session: impl Session,
     boot: &Boot,
@@ -186,7 +187,7 @@ async fn tell_on(
     loop {
         let mut lines = tokio::select! {
             lines = log.lines() => lines?,
-            // It says nothing unasked: it is gone.
+            // The peer never sends unsolicited data, so it has disconnected.
             _ = session.read_u8() => return Err(FrameError::Closed),
         };
         lines.retain(|line| kept.is_none_or(|kept| line.at > kept));

@@ -1,4 +1,4 @@
-//! The shipper on this machine: it does what the TelemetryExport says, and nothing while there is none.
+//! TelemetryExport controller: runs this machine's exporter with the current configuration, and idles while there is none.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use podium_types::{GroupResource, ObjectKey, object};
 use podium_uplink::informer::Informer;
 use serde_json::Value;
 
-/// What this machine has of the cluster's state.
+/// This machine's local view of cluster state.
 pub struct ClusterView(pub Arc<dyn StoreHandle>);
 
 /// Never returns.
@@ -41,7 +41,7 @@ impl ClusterView {
             return ExportConfig::default();
         };
         let read = object::from_value(&object["spec"]);
-        read.inspect_err(|error| tracing::error!(%error, "the TelemetryExport cannot be read"))
+        read.inspect_err(|error| tracing::error!(%error, "cannot decode the TelemetryExport; export is disabled"))
             .unwrap_or_default()
     }
 

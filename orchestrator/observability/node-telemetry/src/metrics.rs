@@ -1,6 +1,7 @@
-//! This machine's pages for Prometheus, by the names of kubelet, cAdvisor, node-exporter and CoreDNS. All is read when somebody asks.
+//! A machine's Prometheus endpoints, with the metric names of the kubelet, cAdvisor, node-exporter and CoreDNS. Values are read at scrape
+//! time.
 //!
-//! Deliberately elsewhere: `/metrics` of a voter's API, to which [`voter`] adds what only the node knows.
+//! A voter's API server has its own `/metrics`, to which [`voter`] adds node-level data.
 
 #[cfg(test)]
 mod tests;
@@ -23,15 +24,15 @@ use podium_types::panic_containment::contain;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-/// See the module.
+/// The data sources of a machine's metrics endpoints.
 pub struct MetricsEndpoints {
-    /// What runs here. May block.
+    /// Lists the pods and containers on this node. May block.
     pub census: Box<dyn Fn() -> PodInventory + Send + Sync>,
     pub dns: Arc<DnsStats>,
     pub shipper: Arc<Exporter>,
-    /// Up to which revision the service table is programmed.
+    /// Returns the revision up to which the service table is programmed.
     pub programmed: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// One page is written at a time: those who ask do not take all threads.
+    /// Serializes scrapes, so that clients cannot occupy all threads.
     pub turn: Arc<Mutex<()>>,
 }
 
@@ -66,20 +67,20 @@ impl MetricsEndpoints {
     fn agent(&self, page: &mut Exposition) {
         let PodInventory { groups, pod_starts, volumes, .. } = (self.census)();
         let pods = groups.iter().filter(|group| group.container.is_empty()).count();
-        page.gauge("kubelet_node_name", "Which node this is.");
+        page.gauge("kubelet_node_name", "The node's name. The value is always 1.");
         page.count(&[("node", &self.shipper.node)], 1);
-        page.gauge("kubelet_running_pods", "Pods in which something runs.").count(&[], pods as u64);
-        page.gauge("kubelet_running_containers", "Containers that run.");
+        page.gauge("kubelet_running_pods", "Number of running pods.").count(&[], pods as u64);
+        page.gauge("kubelet_running_containers", "Number of running containers.");
         page.count(&[("container_state", "running")], (groups.len() - pods) as u64);
         page.histogram(
             "kubelet_pod_start_duration_seconds",
-            "From learning of a pod until it ran.",
+            "Seconds from the node first seeing a pod until the pod runs.",
         );
         page.times(&[], &pod_starts);
         podium_node_storage::pvc_client::write_figures(page, &volumes);
         page.gauge(
             "podium_services_revision",
-            "The kernel serves Services as they were at this resourceVersion, or later.",
+            "The resourceVersion up to which Services are programmed into the kernel.",
         );
         page.count(&[], (self.programmed)());
         podium_node_network::network_policy_enforcement::drops::write(page);
@@ -92,9 +93,9 @@ impl MetricsEndpoints {
 fn names(page: &mut Exposition, dns: &DnsStats) {
     let answers: Vec<_> = dns.answers().collect();
     let from = |source| answers.iter().filter(|it| it.0 == source).map(|it| it.2).sum::<u64>();
-    page.counter("coredns_dns_requests_total", "Questions of this node's pods.");
+    page.counter("coredns_dns_requests_total", "DNS queries from this node's pods.");
     page.count(&[("zone", ".")], dns.queries());
-    page.counter("coredns_dns_responses_total", "Answers, by what they said and who had them.");
+    page.counter("coredns_dns_responses_total", "DNS responses, by response code and source.");
     for (source, outcome, count) in &answers {
         let plugin = match source {
             Source::Cluster => "kubernetes",
@@ -103,17 +104,17 @@ fn names(page: &mut Exposition, dns: &DnsStats) {
         };
         page.count(&[("plugin", plugin), ("rcode", outcome.as_str()), ("zone", ".")], *count);
     }
-    page.counter("coredns_cache_hits_total", "Questions for other names that the cache knew.");
+    page.counter("coredns_cache_hits_total", "Queries for external names that were answered from the cache.");
     page.count(&[], from(Source::Cache));
-    page.counter("coredns_cache_misses_total", "Those that it did not.");
+    page.counter("coredns_cache_misses_total", "Queries for external names that missed the cache.");
     page.count(&[], from(Source::Upstream));
     let upstreams = dns.upstreams().into_iter().map(|it| (it.address.to_string(), it));
     let upstreams: Vec<_> = upstreams.collect();
-    page.counter("coredns_forward_requests_total", "Questions that another name server was sent.");
+    page.counter("coredns_forward_requests_total", "Queries forwarded to an upstream DNS server.");
     for (to, upstream) in &upstreams {
         page.count(&[("to", to)], upstream.asked);
     }
-    page.counter("podium_dns_unanswered_total", "Those that it has left unanswered.");
+    page.counter("podium_dns_unanswered_total", "Forwarded queries that the upstream DNS server did not answer.");
     for (to, upstream) in &upstreams {
         page.count(&[("to", to)], upstream.unanswered);
     }

@@ -1,6 +1,7 @@
-//! Pods and containers, by the names of cAdvisor (the kernel's `admin-guide/cgroup-v2`). Blocks.
+//! Pod and container metrics under cAdvisor's names, read from cgroup v2 (the kernel's `admin-guide/cgroup-v2`). All calls block.
 //!
-//! As with a kubelet, a pod's own group has no `container` and no `image`, and its links are told with the container `POD`.
+//! As in the kubelet, a pod's own cgroup has no `container` or `image` label, and its network interfaces are reported under the container
+//! `POD`.
 
 use std::collections::BTreeMap;
 use std::fs::read_to_string;
@@ -9,24 +10,24 @@ use std::path::{Path, PathBuf};
 use crate::Exposition;
 use crate::machine::{links, named, numbers};
 
-/// The control group of a pod, or of a container that runs.
+/// The cgroup of a pod or a running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cgroup {
-    /// Its folder.
+    /// The cgroup directory.
     pub path: PathBuf,
-    /// Of its pod.
+    /// The pod's namespace.
     pub namespace: String,
-    /// Its pod's name.
+    /// The pod's name.
     pub pod: String,
     /// Empty for a pod.
     pub container: String,
     /// Empty for a pod.
     pub image: String,
-    /// Of a pod that has a network of its own: the folder of one of its processes in `/proc`.
+    /// For a pod with its own network namespace: the `/proc` directory of one of its processes.
     pub process: Option<PathBuf>,
 }
 
-/// The files of one group.
+/// The contents of one cgroup's files.
 struct Files(BTreeMap<&'static str, String>);
 
 const FILES: [&str; 8] = [
@@ -40,34 +41,34 @@ const FILES: [&str; 8] = [
     "pids.current",
 ];
 
-/// The name behind `container_`, and where the value is. Counters end with `_total`.
+/// A metric's name after `container_`, value getter and help text. Counter names end with `_total`.
 type MetricFamily = (&'static str, fn(&Files) -> Option<f64>, &'static str);
 
 #[rustfmt::skip]
 const FAMILIES: [MetricFamily; 17] = [
-    ("cpu_usage_seconds_total", |it| Some(it.named("cpu.stat", "usage_usec")? / 1e6), "Processor time."),
-    ("cpu_cfs_periods_total", |it| it.named("cpu.stat", "nr_periods"), "Periods in which it has run under a limit."),
-    ("cpu_cfs_throttled_periods_total", |it| it.named("cpu.stat", "nr_throttled"), "Those in which it was held back."),
-    ("cpu_cfs_throttled_seconds_total", |it| Some(it.named("cpu.stat", "throttled_usec")? / 1e6), "For how long."),
-    ("spec_cpu_quota", |it| it.first("cpu.max"), "Microseconds that it may use in a period."),
-    ("spec_cpu_period", |it| numbers(it.0.get("cpu.max")?.split_once(' ')?.1).next(), "Microseconds of a period."),
-    ("memory_usage_bytes", |it| it.first("memory.current"), "Its memory, with all caches."),
-    ("memory_working_set_bytes", Files::working_set, "The same without files that were not used lately."),
-    ("memory_rss", |it| it.named("memory.stat", "anon"), "Bytes that are of no file."),
-    ("memory_cache", |it| it.named("memory.stat", "file"), "Bytes of files."),
-    ("spec_memory_limit_bytes", |it| Some(it.first("memory.max").unwrap_or_default()), "Its limit; 0 if it has none."),
-    ("oom_events_total", |it| it.named("memory.events", "oom_kill"), "Processes that were killed for memory."),
-    ("threads", |it| it.first("pids.current"), "Its processes and threads."),
-    ("fs_reads_total", |it| it.of_disks("rios="), "Reads of all disks."),
-    ("fs_reads_bytes_total", |it| it.of_disks("rbytes="), "What it has read of them."),
-    ("fs_writes_total", |it| it.of_disks("wios="), "Writes to all disks."),
-    ("fs_writes_bytes_total", |it| it.of_disks("wbytes="), "What it has written to them."),
+    ("cpu_usage_seconds_total", |it| Some(it.named("cpu.stat", "usage_usec")? / 1e6), "Cumulative CPU time in seconds."),
+    ("cpu_cfs_periods_total", |it| it.named("cpu.stat", "nr_periods"), "Elapsed CPU limit enforcement periods."),
+    ("cpu_cfs_throttled_periods_total", |it| it.named("cpu.stat", "nr_throttled"), "Periods in which the container was throttled."),
+    ("cpu_cfs_throttled_seconds_total", |it| Some(it.named("cpu.stat", "throttled_usec")? / 1e6), "Total time throttled, in seconds."),
+    ("spec_cpu_quota", |it| it.first("cpu.max"), "CPU quota per period, in microseconds."),
+    ("spec_cpu_period", |it| numbers(it.0.get("cpu.max")?.split_once(' ')?.1).next(), "CPU period in microseconds."),
+    ("memory_usage_bytes", |it| it.first("memory.current"), "Memory usage in bytes, including all caches."),
+    ("memory_working_set_bytes", Files::working_set, "Memory usage in bytes, excluding inactive page cache."),
+    ("memory_rss", |it| it.named("memory.stat", "anon"), "Anonymous memory in bytes."),
+    ("memory_cache", |it| it.named("memory.stat", "file"), "Page cache memory in bytes."),
+    ("spec_memory_limit_bytes", |it| Some(it.first("memory.max").unwrap_or_default()), "Memory limit in bytes; 0 if unlimited."),
+    ("oom_events_total", |it| it.named("memory.events", "oom_kill"), "Processes killed by the OOM killer."),
+    ("threads", |it| it.first("pids.current"), "Number of processes and threads."),
+    ("fs_reads_total", |it| it.of_disks("rios="), "Read operations on all disks."),
+    ("fs_reads_bytes_total", |it| it.of_disks("rbytes="), "Bytes read from all disks."),
+    ("fs_writes_total", |it| it.of_disks("wios="), "Write operations on all disks."),
+    ("fs_writes_bytes_total", |it| it.of_disks("wbytes="), "Bytes written to all disks."),
 ];
 
-/// The name behind `container_network_receive_` and `transmit_`, in the order of their columns.
+/// The names that follow `container_network_receive_` and `transmit_`, in column order.
 const OF_LINKS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
 
-/// Writes `container_*` of those groups that are there. `root` is where cgroup2 is mounted.
+/// Writes `container_*` for the cgroups that still exist. `root` is the cgroup2 mount point.
 pub fn write(page: &mut Exposition, root: &Path, groups: &[Cgroup]) {
     let read = |group: &Cgroup| {
         let files = Files::read(&group.path)?;
@@ -99,13 +100,13 @@ fn network(page: &mut Exposition, groups: &[Cgroup]) {
     for group in groups {
         let text = group.process.as_ref().and_then(|it| read_to_string(it.join("net/dev")).ok());
         let text = text.unwrap_or_default();
-        // Who may make links in its pod may make any number of them.
+        // Limit the count: a pod that may create interfaces can create any number of them.
         let own = links(&text).into_iter().filter(|(name, _)| *name != "lo").take(8);
         all.extend(own.map(|(name, columns)| (group, name.to_owned(), columns)));
     }
     for (way, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(OF_LINKS) {
-            page.counter(&format!("container_network_{way}_{what}_total"), "Of a pod's link.");
+            page.counter(&format!("container_network_{way}_{what}_total"), "Pod network interface statistic.");
             for (group, link, columns) in &all {
                 let labels = [
                     ("container", "POD"),
@@ -122,7 +123,7 @@ fn network(page: &mut Exposition, groups: &[Cgroup]) {
 }
 
 impl Files {
-    /// `None` if the group is gone.
+    /// Returns `None` if the cgroup no longer exists.
     fn read(group: &Path) -> Option<Self> {
         let read = |file| Some((file, read_to_string(group.join(file)).ok()?));
         let files: BTreeMap<_, _> = FILES.into_iter().filter_map(read).collect();
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_told_with_its_pod_and_one_that_is_gone_not_at_all() {
+    fn container_metrics_have_pod_labels_and_skip_removed_cgroups() {
         let root = tempfile::tempdir().expect("a folder");
         let path = root.path().join("p/c");
         std::fs::create_dir_all(path.join("net")).expect("a folder");

@@ -1,16 +1,16 @@
-//! Prometheus' text format, version 0.0.4.
+//! Prometheus text exposition format, version 0.0.4.
 
 use std::fmt::Write as _;
 
 use crate::histogram::{BOUNDS, Histogram};
 
-/// What a [`Exposition`] is to HTTP.
+/// The HTTP content type of an [`Exposition`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Names and values.
+/// Label names and values.
 pub type Labels<'a> = [(&'a str, &'a str)];
 
-/// Families of metrics, one after the other: each is begun, and then given all its samples.
+/// A writer of metric families. Start a family, then add all its samples before starting the next.
 #[derive(Debug, Default)]
 pub struct Exposition {
     text: String,
@@ -18,38 +18,38 @@ pub struct Exposition {
 }
 
 impl Exposition {
-    /// A page that goes on with a family which another has begun.
+    /// Creates a writer that continues a family started by another writer.
     #[must_use]
     pub fn within(family: &str) -> Self {
         Self { text: String::new(), family: family.to_owned() }
     }
 
-    /// Begins a family whose numbers only grow.
+    /// Starts a counter family.
     pub fn counter(&mut self, name: &str, help: &str) -> &mut Self {
         self.begin(name, "counter", help)
     }
 
-    /// Begins a family whose numbers go up and down.
+    /// Starts a gauge family.
     pub fn gauge(&mut self, name: &str, help: &str) -> &mut Self {
         self.begin(name, "gauge", help)
     }
 
-    /// Begins a family of [`Exposition::times`].
+    /// Starts a histogram family; add samples with [`Exposition::times`].
     pub fn histogram(&mut self, name: &str, help: &str) -> &mut Self {
         self.begin(name, "histogram", help)
     }
 
-    /// A sample of the family that was begun last.
+    /// Adds a sample to the current family.
     pub fn value(&mut self, labels: &Labels<'_>, value: f64) {
         self.sample("", labels.iter().copied(), value);
     }
 
-    /// The same of a whole number.
+    /// Adds an integer sample to the current family.
     pub fn count(&mut self, labels: &Labels<'_>, count: u64) {
         self.value(labels, count as f64);
     }
 
-    /// The same of a histogram.
+    /// Adds a histogram's buckets, sum and count to the current family.
     pub fn times(&mut self, labels: &Labels<'_>, times: &Histogram) {
         let (own, mut below) = (labels.iter().copied(), 0_u64);
         let bounds = BOUNDS.iter().map(|(_, text)| *text).chain(["+Inf"]);
@@ -61,7 +61,6 @@ impl Exposition {
         self.sample("_count", own, below as f64);
     }
 
-    /// All that was written.
     #[must_use]
     pub fn into_text(self) -> String {
         self.text
@@ -74,7 +73,7 @@ impl Exposition {
         self
     }
 
-    /// A label without a value is none to Prometheus, and is left out.
+    /// Writes one sample. Labels with empty values are omitted, since Prometheus treats them as absent.
     fn sample<'a>(
         &mut self,
         ending: &str,
@@ -107,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_value_of_a_label_ends_its_line() {
+    fn label_values_are_escaped() {
         let mut page = Exposition::default();
         page.gauge("g", "Help.").value(&[], 0.5);
         page.count(&[("empty", ""), ("a", "x\"} 1\n\\"), ("b", "é")], 3);
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_has_all_up_to_its_bound() {
+    fn histogram_buckets_are_cumulative() {
         let (mut page, mut times) = (Exposition::within("h"), Histogram::default());
         for milliseconds in [1000, 1001, 999_999] {
             times.note(Duration::from_millis(milliseconds), 2);

@@ -1,9 +1,9 @@
-//! How long things have taken.
+//! Latency histogram with fixed buckets.
 
 use std::time::Duration;
 
-/// In microseconds, and as a label. One scale from a sync of a disk to the pull of an image; the rules of kubernetes-mixin ask for 1, 5
-/// and 30 seconds by name.
+/// Bucket bounds in microseconds and as label values. One scale covers everything from an fsync to an image pull. The kubernetes-mixin
+/// rules require the 1, 5 and 30 second buckets.
 pub(crate) const BOUNDS: [(u128, &str); 16] = [
     (1_000, "0.001"),
     (2_500, "0.0025"),
@@ -23,23 +23,23 @@ pub(crate) const BOUNDS: [(u128, &str); 16] = [
     (300_000_000, "300"),
 ];
 
-/// How many have taken how long.
+/// A distribution of durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// Between a bound and the one before it; the last has what is above all.
+    /// Non-cumulative counts per bucket. The last bucket counts values above all bounds.
     pub(crate) buckets: [u64; BOUNDS.len() + 1],
     pub(crate) sum: Duration,
 }
 
 impl Histogram {
-    /// So many have each taken so long.
+    /// Records `count` observations of this duration.
     pub fn note(&mut self, time: Duration, count: u32) {
         let bucket = BOUNDS.partition_point(|(bound, _)| *bound < time.as_micros());
         self.buckets[bucket] = self.buckets[bucket].saturating_add(u64::from(count));
         self.sum = self.sum.saturating_add(time.saturating_mul(count));
     }
 
-    /// How many were noted.
+    /// The total number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()

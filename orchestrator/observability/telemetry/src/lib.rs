@@ -1,11 +1,11 @@
-//! What is measured, as data: metrics in the text of Prometheus, and spans.
+//! Telemetry primitives: Prometheus metrics and trace spans.
 //!
-//! There is no registry and no thread. What the kernel or the store knows anyway is read when somebody asks, and written into a [`Exposition`];
-//! what is gone by then is noted in a [`Histogram`] or in [`Series`], by whoever sees it happen. Time is handed in.
+//! There is no registry and no background thread. Values that the kernel or the store already track are read at scrape time and written to
+//! an [`Exposition`]. Callers record transient events in a [`Histogram`] or [`Series`], and supply the time.
 //!
-//! Invariant: nothing here grows without end, whatever the labels are.
+//! Invariant: memory use is bounded, regardless of label cardinality.
 //!
-//! Deliberately elsewhere: who may ask (`podium_api`), and sending anything (`podium_exporter`).
+//! Authorization is in `podium_api`, and export is in `podium_exporter`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

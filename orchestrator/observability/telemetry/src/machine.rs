@@ -1,4 +1,4 @@
-//! The machine, by the names of node-exporter (proc(5)). What the kernel does not say is left out. Blocks.
+//! Host metrics under node-exporter's names, read from proc(5). Values that the kernel does not provide are omitted. All calls block.
 
 mod devices;
 mod file_systems;
@@ -13,30 +13,30 @@ use crate::Exposition;
 
 pub(crate) use devices::links;
 
-/// The columns of a processor in `stat`.
+/// The per-CPU columns of `stat`.
 const MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 
-/// File, the word before the number (none: it is the first), and the metric with what it is.
+/// The file, the key before the value (empty for the file's first number), the metric name and its help text.
 type ScalarMetric = (&'static str, &'static str, &'static str, &'static str);
 
 const COUNTERS: [ScalarMetric; 6] = [
-    ("stat", "ctxt", "node_context_switches_total", "Switches between tasks."),
+    ("stat", "ctxt", "node_context_switches_total", "Context switches."),
     ("stat", "intr", "node_intr_total", "Interrupts."),
-    ("stat", "processes", "node_forks_total", "Processes and threads that were begun."),
+    ("stat", "processes", "node_forks_total", "Processes and threads created."),
     ("vmstat", "pgfault", "node_vmstat_pgfault", "Page faults."),
-    ("vmstat", "pgmajfault", "node_vmstat_pgmajfault", "Page faults that waited for a disk."),
-    ("vmstat", "oom_kill", "node_vmstat_oom_kill", "Processes that were killed for memory."),
+    ("vmstat", "pgmajfault", "node_vmstat_pgmajfault", "Major page faults, which required disk I/O."),
+    ("vmstat", "oom_kill", "node_vmstat_oom_kill", "Processes killed by the OOM killer."),
 ];
 const GAUGES: [ScalarMetric; 6] = [
-    ("stat", "btime", "node_boot_time_seconds", "When it booted, since 1970."),
-    ("stat", "procs_running", "node_procs_running", "Tasks that can run."),
-    ("stat", "procs_blocked", "node_procs_blocked", "Tasks that wait for a device."),
+    ("stat", "btime", "node_boot_time_seconds", "Boot time in seconds since the Unix epoch."),
+    ("stat", "procs_running", "node_procs_running", "Runnable tasks."),
+    ("stat", "procs_blocked", "node_procs_blocked", "Tasks blocked on I/O."),
     ("sys/fs/file-nr", "", "node_filefd_allocated", "Open files."),
-    ("sys/net/netfilter/nf_conntrack_count", "", "node_nf_conntrack_entries", "Tracked flows."),
-    ("sys/net/netfilter/nf_conntrack_max", "", "node_nf_conntrack_entries_limit", "Room for them."),
+    ("sys/net/netfilter/nf_conntrack_count", "", "node_nf_conntrack_entries", "Connection tracking entries."),
+    ("sys/net/netfilter/nf_conntrack_max", "", "node_nf_conntrack_entries_limit", "Maximum size of the connection tracking table."),
 ];
 
-/// Writes `node_*`, of what is mounted at `proc`. `now` is since 1970.
+/// Writes `node_*` from the procfs mounted at `proc`. `now` is the time since the Unix epoch.
 pub fn write(page: &mut Exposition, proc: &Path, now: Duration) {
     let read = |file: &str| read_to_string(proc.join(file)).unwrap_or_default();
     let stat = read("stat");
@@ -44,7 +44,7 @@ pub fn write(page: &mut Exposition, proc: &Path, now: Duration) {
     processors(page, &stat);
     memory(page, &read("meminfo"));
     for (minutes, load) in [1, 5, 15].into_iter().zip(numbers(&read("loadavg"))) {
-        page.gauge(&format!("node_load{minutes}"), "Tasks that run or wait.").value(&[], load);
+        page.gauge(&format!("node_load{minutes}"), "Load average.").value(&[], load);
     }
     let single = |file, word: &str| match file {
         "stat" => named(&stat, word),
@@ -74,7 +74,7 @@ pub(crate) fn named(text: &str, word: &str) -> Option<f64> {
     text.lines().find_map(|line| numbers(line.strip_prefix(word)?.strip_prefix(' ')?).next())
 }
 
-/// The numbers that a text begins with.
+/// Parses the leading numbers of a string.
 pub(crate) fn numbers(text: &str) -> impl Iterator<Item = f64> {
     text.split_whitespace().map_while(|word| word.parse().ok())
 }
@@ -85,12 +85,12 @@ fn identity(page: &mut Exposition, now: Duration) {
     let parts = parts.map(|part| part.to_str().unwrap_or_default());
     let names = ["machine", "nodename", "release", "sysname", "version"];
     let labels: Vec<_> = names.into_iter().zip(parts).collect();
-    page.gauge("node_uname_info", "What the kernel says of itself.").count(&labels, 1);
-    page.gauge("node_time_seconds", "Its clock, since 1970.").value(&[], now.as_secs_f64());
+    page.gauge("node_uname_info", "System information from uname.").count(&labels, 1);
+    page.gauge("node_time_seconds", "System time in seconds since the Unix epoch.").value(&[], now.as_secs_f64());
 }
 
 fn processors(page: &mut Exposition, stat: &str) {
-    page.counter("node_cpu_seconds_total", "What each processor has spent its time on.");
+    page.counter("node_cpu_seconds_total", "Seconds each CPU spent in each mode.");
     let each = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
     for (cpu, columns) in each.filter(|(cpu, _)| !cpu.is_empty()) {
         for (mode, ticks) in MODES.into_iter().zip(numbers(columns)) {
@@ -104,7 +104,7 @@ fn memory(page: &mut Exposition, meminfo: &str) {
         let Some(number) = numbers(rest).next() else { continue };
         let (unit, factor) = if rest.ends_with("kB") { ("_bytes", 1024.0) } else { ("", 1.0) };
         let metric = format!("node_memory_{}{unit}", name.replace('(', "_").replace(')', ""));
-        page.gauge(&metric, &format!("{name} of meminfo.")).value(&[], number * factor);
+        page.gauge(&metric, &format!("Memory information field {name}.")).value(&[], number * factor);
     }
 }
 
@@ -113,7 +113,7 @@ fn pressure(page: &mut Exposition, resource: &str, text: &str) {
         let line = text.lines().find(|line| line.starts_with(who));
         if let Some(micros) = line.and_then(|it| numbers(it.split_once("total=")?.1).next()) {
             let name = format!("node_pressure_{resource}_{how}_seconds_total");
-            page.counter(&name, "For how long tasks have waited for it.").value(&[], micros / 1e6);
+            page.counter(&name, "Seconds that tasks waited for the resource (pressure stall information).").value(&[], micros / 1e6);
         }
     }
 }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_files_are_told_in_seconds_and_bytes() {
+    fn procfs_values_are_converted_to_seconds_and_bytes() {
         let proc = tempfile::tempdir().expect("a folder");
         let state = proc.path().display();
         for (file, text) in [

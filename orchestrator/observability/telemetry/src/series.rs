@@ -1,17 +1,17 @@
-//! Numbers by their labels, of which there are only so many.
+//! Labelled metric series with bounded cardinality.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use crate::Labels;
 
-/// Stands in a label for all that has found no room.
+/// The label value of the overflow series.
 pub const OTHER: &str = "other";
 
-/// Far more than a cluster has of webhooks or priority levels; but their names come and go, and none is ever forgotten.
+/// Maximum number of series. A cluster has far fewer webhooks or priority levels, but their names change and series are never removed.
 const MOST: usize = 200;
 
-/// A value for each set of `N` labels. Sets that come when there are too many share one, whose labels are all [`OTHER`].
+/// One value per set of `N` labels. New sets beyond the limit share one value, whose labels are all [`OTHER`].
 #[derive(Debug)]
 pub struct Series<const N: usize, Value> {
     names: [&'static str; N],
@@ -19,7 +19,7 @@ pub struct Series<const N: usize, Value> {
 }
 
 impl<const N: usize, Value: Default> Series<N, Value> {
-    /// With labels of these names.
+    /// Creates an empty collection with these label names.
     #[must_use]
     pub const fn new(names: [&'static str; N]) -> Self {
         Self { names, all: Mutex::new(BTreeMap::new()) }
@@ -35,7 +35,7 @@ impl<const N: usize, Value: Default> Series<N, Value> {
         change(all.entry(labels).or_default());
     }
 
-    /// Shows each value, with its labels.
+    /// Visits each value with its labels.
     pub fn each(&self, mut see: impl FnMut(&Labels<'_>, &Value)) {
         for (labels, value) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
             let labels: [_; N] = std::array::from_fn(|at| (self.names[at], labels[at].as_str()));
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_finds_no_room_is_counted_together() {
+    fn label_sets_over_limit_share_overflow_series() {
         let series = Series::<1, u64>::new(["name"]);
         for name in (0..1000).chain([0]) {
             series.change([&name.to_string()], |count| *count += 1);

@@ -1,41 +1,38 @@
-//! Spans: which requests are traced (W3C Trace Context), and where their spans wait to be sent.
+//! Request tracing: sampling (W3C Trace Context) and the queue of spans awaiting export.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A second of a busy server of which all is traced; a MiB, with their attributes.
+/// Queue capacity: one second of a busy server with every request traced, or 1 MiB with attributes.
 const MOST_WAITING: usize = 2048;
 const MILLION: u32 = 1_000_000;
 
-/// Where a span is in its trace.
+/// The IDs that place a span in its trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpanIds {
-    /// Of the trace.
     pub trace: u128,
-    /// Its own.
     pub span: u64,
-    /// Of the client's span, if it has named one.
+    /// The client's span ID, if it sent one.
     pub parent: Option<u64>,
 }
 
-/// A request that was answered.
+/// The span of a completed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
-    /// Where it is.
     pub ids: SpanIds,
-    /// What was asked for, in few words that many requests have in common.
+    /// A short, low-cardinality operation name.
     pub name: String,
-    /// Since 1970.
+    /// The start time since the Unix epoch.
     pub began: Duration,
-    /// How long it took.
+    /// The request duration.
     pub time: Duration,
-    /// The status of its answer.
+    /// The HTTP response status.
     pub code: u16,
-    /// By the names of OpenTelemetry's conventions, where those have one.
+    /// Attributes, named after the OpenTelemetry conventions where possible.
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// Between those who make spans and who sends them. Nothing is traced until [`Spans::want`].
+/// The queue between span producers and the exporter. Tracing is off until [`Spans::want`] enables it.
 #[derive(Debug, Default)]
 pub struct Spans(Mutex<SpanQueue>);
 
@@ -47,7 +44,7 @@ struct SpanQueue {
 }
 
 impl Spans {
-    /// How many of a million requests without a `traceparent` are traced; `None`: nothing at all is.
+    /// Sets the sampling rate per million for requests without a `traceparent`. `None` disables all tracing.
     pub fn want(&self, per_million: Option<u32>) {
         let mut waiting = self.waiting();
         waiting.per_million = per_million;
@@ -56,7 +53,7 @@ impl Spans {
         }
     }
 
-    /// The ids of a request's span, if it is to have one. A client that names its trace has decided that.
+    /// Returns span IDs if the request is sampled. A client's traceparent overrides the sampling rate.
     pub fn sample(&self, traceparent: Option<&str>, random: impl Fn() -> u128) -> Option<SpanIds> {
         let per_million = self.waiting().per_million?;
         let (trace, parent) = match traceparent.and_then(parse) {
@@ -71,7 +68,7 @@ impl Spans {
         Some(SpanIds { trace, span: (random() as u64).max(1), parent })
     }
 
-    /// Lets a span wait, if there is room.
+    /// Queues a span, or drops it if the queue is full.
     pub fn add(&self, span: Span) {
         let mut waiting = self.waiting();
         match waiting.per_million {
@@ -81,12 +78,12 @@ impl Spans {
         }
     }
 
-    /// All that wait.
+    /// Drains the queue.
     pub fn take(&self) -> Vec<Span> {
         std::mem::take(&mut self.waiting().spans)
     }
 
-    /// How many have found no room.
+    /// The number of spans dropped because the queue was full.
     pub fn dropped(&self) -> u64 {
         self.waiting().dropped
     }
@@ -96,7 +93,7 @@ impl Spans {
     }
 }
 
-/// Trace, parent, and whether it is sampled. Later versions may have more behind them.
+/// Parses a traceparent into trace ID, parent ID and sampled flag. Later header versions may append fields.
 fn parse(header: &str) -> Option<(u128, u64, bool)> {
     let mut fields = header.split('-');
     let mut next = |digits: usize| {
@@ -117,7 +114,7 @@ mod tests {
     const SAMPLED: &str = "00-000000000000000000000000000000ab-00000000000000cd-01";
 
     #[test]
-    fn a_client_decides_for_its_trace_and_chance_for_the_rest() {
+    fn sampling_follows_traceparent_or_else_the_rate() {
         let spans = Spans::default();
         assert_eq!(spans.sample(Some(SAMPLED), || 7), None);
         spans.want(Some(8));
@@ -134,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_nobody_takes_do_not_pile_up() {
+    fn span_queue_is_bounded() {
         let spans = Spans::default();
         spans.want(Some(0));
         let ids = SpanIds { trace: 1, span: 1, parent: None };

@@ -1,7 +1,8 @@
-//! Carries out the Allotments of this node, side by side, and says how they stand.
+//! Allotment reconciler (the node side of volume provisioning): creates, expands and erases this node's volumes concurrently, and reports
+//! their status.
 //!
-//! What this node has of the cluster's state only says where to look. Each deed rests on the Allotment as a voter has it then, and
-//! one that is not there is no reason for any.
+//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from a voter, and a missing Allotment never
+//! causes an action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,16 +30,17 @@ use tokio::time::Instant;
 
 use super::{NfsDriver, capacity, told};
 
-/// While there are Allotments: what has failed is tried again, and the files are looked for.
+/// Resync interval while Allotments exist: retries failures and checks that the files exist.
 const LOOK: Duration = Duration::from_secs(5);
-/// While there are none, only the room is measured.
+/// Resync interval without Allotments, when only capacity is measured.
 const IDLE: Duration = Duration::from_secs(60);
-/// Until the room is said for the first time: no claim comes here before.
+/// Retry interval until capacity is first reported. No PVC is placed on this node before that.
 const SOON: Duration = Duration::from_secs(1);
-/// Each takes a thread. Copies and servers may take long, so they have places of their own, and keep no empty volume waiting.
+/// Concurrency limit per work class; each operation uses a thread. Clones and NFS operations can be slow, so they have their own slots and
+/// do not delay empty volumes.
 const AT_ONCE: usize = 4;
 
-/// See the module.
+/// Reconciles the Allotments assigned to this node.
 pub struct AllotmentReconciler {
     pub node: String,
     pub state: Arc<dyn StoreHandle>,
@@ -47,7 +49,7 @@ pub struct AllotmentReconciler {
     pub nfs: Arc<NfsDriver>,
 }
 
-/// What may keep a thread for long.
+/// Classifies operations by what may block their thread for long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WorkClass {
     Plain,
@@ -113,12 +115,12 @@ impl AllotmentReconciler {
         })
     }
 
-    /// Those that have something to be done, and whether the room is said.
+    /// Returns the Allotments that need work, and whether capacity was reported.
     async fn look(self: Arc<Self>, own: BTreeMap<Id, Allotment>) -> (Vec<Id>, bool) {
         let keeper = Arc::clone(&self);
         let unsettled = spawn_blocking(move || {
             if let Err(error) = keeper.disks.mend() {
-                tracing::warn!("a volume has less reserved than it was promised: {}", told(error));
+                tracing::warn!("cannot restore a volume's reserved disk space: {}", told(error));
             }
             let wanting = own.into_iter().filter(|(_, it)| keeper.task(it).is_some());
             wanting.map(|(id, _)| id).collect()
@@ -128,7 +130,7 @@ impl AllotmentReconciler {
 
     async fn attend(self: Arc<Self>, id: Id) -> Id {
         if let Err(error) = self.settle(&id.1).await {
-            tracing::debug!(allotment = id.1, "it is tried again: {error:#}");
+            tracing::debug!(allotment = id.1, "cannot reconcile Allotment, will retry: {error:#}");
         }
         id
     }
@@ -147,23 +149,23 @@ impl AllotmentReconciler {
         let Some(status) = spawn_blocking(work).await?.flatten() else {
             return Ok(());
         };
-        // First, so that a claim which is given back does not come here again for room that is gone.
+        // Report capacity first, so that a rejected PVC is not placed here again based on stale capacity.
         let said = self.say_room().await;
         let patch = json!({"metadata": {"uid": uid}, "status": status});
         self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;
         said
     }
 
-    /// A disk that cannot be read says nothing about what it has.
+    /// Returns the work that an Allotment needs. A file on an unreadable disk does not count as missing.
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
-        // The loop of that volume makes the file, when its copy is fit for it.
+        // The source volume's reconciler creates the file once its replica is ready.
         let is_awaited = missing && allotment.spec.source.starts_with(SOURCE_PREFIX);
         node_task::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Make))
     }
 
-    /// Gives the status, if it is another afterwards. Blocks.
+    /// Performs the pending work and returns the status if it changed. Blocks.
     fn carry_out(&self, allotment: &Allotment) -> Option<AllotmentStatus> {
         let (task, spec) = (self.task(allotment)?, &allotment.spec);
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
@@ -196,7 +198,7 @@ impl AllotmentReconciler {
         let measured = spawn_blocking(move || disks.room()).await?;
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
         let stored = self.state.local().get(&key.storage_key()).cloned();
-        let machine: Machine = serde_json::from_slice(&stored.context("no Machine yet")?.value)?;
+        let machine: Machine = serde_json::from_slice(&stored.context("this node's Machine does not exist yet")?.value)?;
         let said = machine.status.unwrap_or_default().room;
         let room = capacity::to_say(&said, measured);
         if room != said {

@@ -1,13 +1,13 @@
-//! What a machine says of its room for volumes: pure.
+//! Storage capacity reporting with hysteresis (comparable to CSIStorageCapacity). Does no I/O.
 //!
-//! Logs and images change it all the time, and every node hears each change of a Machine. So a little less is said than there is, and
-//! that stands until it is too much or far too little.
+//! Logs and images change the free space constantly, and every node receives every Machine update. A machine therefore reports slightly
+//! less than it has, and keeps that value until it is too high or far too low.
 
 use podium_types::kinds::podium::allotment::DiskCapacity;
 
 const MIB: u64 = 1 << 20;
 
-/// What to say now, of disks by their names.
+/// Returns the capacity to report per disk, given the previous report and the measured free space.
 pub(super) fn to_say(said: &[DiskCapacity], measured: Vec<(String, u64)>) -> Vec<DiskCapacity> {
     let of_disk = |(disk, left): (String, u64)| {
         let slack = (left / 32).max(8 * MIB);
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_more_is_said_than_there_is_and_seldom_something_new() {
+    fn reported_capacity_never_exceeds_actual_and_rarely_changes() {
         let (mut said, mut changes) = (Vec::new(), 0);
         for mib in (0..10_000).rev().chain(0..10_000) {
             let next = to_say(&said, vec![(String::new(), mib * MIB)]);

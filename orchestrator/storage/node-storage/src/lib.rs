@@ -1,14 +1,14 @@
-//! The node's part of the built-in drivers: it carries out its Allotments, says what room it has, and opens volumes for the agent.
+//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): reconciles Allotments, reports capacity, and mounts
+//! volumes for the agent.
 //!
 //! ```text
-//!   Allotments of this node ──► keeper ──► files and folders ◄── local, nfs ◄── the agent
-//!            ▲ status             │
-//!            └────────────────────┴──► Machine.status.room
+//! this node's Allotments ──► reconciler ──► files and directories ◄── local, nfs ◄── agent
 //! ```
 //!
-//! Volumes with copies on several nodes have records and loops of their own: [`replicated`].
+//! The reconciler writes Allotment statuses and `Machine.status.room`. Replicated volumes have their own objects and reconcile loops:
+//! [`replicated`].
 //!
-//! Deliberately elsewhere: what is to be made for whom (`podium_controllers::volume_drivers`), and how (`podium_disks`).
+//! Provisioning decisions are in `podium_controllers::volume_drivers`, and disk operations are in `podium_disks`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -31,19 +31,19 @@ pub use local::LocalDriver;
 pub use nfs::NfsDriver;
 pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 
-/// The files of volumes on STATE, and the mounts of all.
+/// The directory for volume files on the STATE partition, and for the mount points of all volumes.
 pub const FOLDER: &str = "/var/lib/podium/volumes";
 
-/// Lets pods write again whose volume was being copied when the node before this one was killed. It waits for nothing, not even for the store.
+/// Thaws volumes left frozen by a node process that was killed while copying them. Waits for nothing, not even the store.
 pub fn thaw() {
     if let Err(error) = podium_disks::thaw_all(Path::new(FOLDER)) {
-        tracing::error!("a volume may still be frozen: {}", told(error));
+        tracing::error!("cannot thaw volumes; one may still be frozen: {}", told(error));
     }
 }
 
-/// Has PID 1 load a module that the kernel has not yet.
+/// Asks PID 1 to load a kernel module unless it is already loaded.
 fn need_module(name: &str) -> Result<(), DriverError> {
-    // The folder is there while the module still starts.
+    // The module's directory already exists during initialization, so check its state.
     let state = std::fs::read_to_string(Path::new("/sys/module").join(name).join("initstate"));
     if state.is_ok_and(|state| state.trim_end() == "live") {
         return Ok(());
@@ -53,7 +53,7 @@ fn need_module(name: &str) -> Result<(), DriverError> {
     loaded.map(drop).map_err(|error| DriverError(format!("{:#}", anyhow::Error::from(error))))
 }
 
-/// With its causes, for people.
+/// Converts a disk error to a driver error whose message includes all causes.
 fn told(error: DiskError) -> DriverError {
     DriverError(format!("{:#}", anyhow::Error::from(error)))
 }

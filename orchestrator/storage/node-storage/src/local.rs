@@ -1,4 +1,4 @@
-//! The driver `local.podium.dev`, as the agent sees it. It opens what is there, and makes nothing.
+//! Local volume driver (`local.podium.dev`) for the node agent. Stages existing volumes and never creates them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use podium_disks::Disks;
 
 use super::{need_module, told};
 
-/// See the module.
 pub struct LocalDriver(pub Arc<Disks>);
 
 impl VolumeDriver for LocalDriver {
@@ -25,13 +24,13 @@ impl VolumeDriver for LocalDriver {
         bind_mount(&folder, &place.staging, false)
     }
 
-    /// A PersistentVolume gets its capacity when its Allotment has it, open or not, so nothing is left to do.
+    /// No-op: a PersistentVolume's capacity is updated only after its Allotment has been expanded, whether mounted or not.
     fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
     fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
-        // In this order: in a file system that is mounted there, that name is a pod's.
+        // Unmount the staging directory first: inside a filesystem mounted there, a pod controls the device path.
         unmount_all(&place.staging)?;
         unmount_all(&place.staged_device())?;
         // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.

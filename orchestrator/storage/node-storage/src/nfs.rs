@@ -1,7 +1,7 @@
-//! The driver `nfs.podium.dev`, which also serves the source `nfs` of pods and of PersistentVolumes.
+//! NFS volume driver (`nfs.podium.dev`). Also handles the `nfs` volume source of pods and PersistentVolumes.
 //!
-//! Each pod has a mount of its own. While its server is away the pod waits, and loses nothing; only when it is deleted, and its
-//! time is over, are its calls failed, so that it can end.
+//! Each pod has its own mount. While the server is unreachable, I/O blocks without data loss. Pending calls are failed only after the pod
+//! is deleted and its grace period has expired, so that it can terminate.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::Path;
@@ -23,14 +23,14 @@ use tokio::sync::Notify;
 
 use super::{need_module, told};
 
-/// How often pods are looked at while there are mounts.
+/// The interval for checking pods while NFS mounts exist.
 const LOOK: Duration = Duration::from_secs(2);
-/// After its grace a pod is killed; by then it has been, also if the clocks differ a little.
+/// Margin after the grace period by which a pod has been killed, allowing for clock skew.
 const KILLED: SignedDuration = SignedDuration::from_secs(2);
-/// A mount is gone from its folder at once. Taking leave of the server may take minutes, and nobody needs to see it through.
+/// Time to wait for an unmount. The mount point is released immediately; disconnecting from the server may take minutes and need not be
+/// awaited.
 const LEAVING: Duration = Duration::from_secs(2);
 
-/// See the module.
 pub struct NfsDriver {
     state: Arc<dyn StoreHandle>,
     pub(super) client: Client,
@@ -42,7 +42,7 @@ impl NfsDriver {
         Self { state, client: Client::default(), mounted: Notify::new() }
     }
 
-    /// Lets pods end that are deleted and wait for a server. Sleeps while nothing is mounted.
+    /// Unblocks deleted pods that are stuck on an unresponsive NFS server. Sleeps while nothing is mounted.
     pub fn release_overdue(self: Arc<Self>, agent: Agent) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             loop {
@@ -66,7 +66,7 @@ impl NfsDriver {
         })
     }
 
-    /// With the kernel ready for it. Blocks while names are asked.
+    /// Resolves an NFS export and loads the kernel modules. Blocks during DNS lookups.
     pub(super) fn export(
         &self,
         server: &str,
@@ -80,7 +80,7 @@ impl NfsDriver {
 }
 
 impl VolumeDriver for NfsDriver {
-    /// Pods share nothing of it on the node.
+    /// No-op: pods do not share NFS mounts.
     fn stage(&self, _: &NodeVolume) -> Result<(), DriverError> {
         Ok(())
     }
@@ -93,8 +93,8 @@ impl VolumeDriver for NfsDriver {
         let (Some(server), Some(share), false) =
             (attribute("server"), attribute("share"), volume.block)
         else {
-            let needs = "the attributes server and share, and the volumeMode Filesystem";
-            return Err(DriverError(format!("a volume of NFS needs {needs}")));
+            let needs = "the attributes server and share, and volumeMode Filesystem";
+            return Err(DriverError(format!("an NFS volume requires {needs}")));
         };
         let path = match attribute("subDir") {
             Some(folder) => format!("{}/{folder}", share.trim_end_matches('/')),
@@ -107,12 +107,12 @@ impl VolumeDriver for NfsDriver {
         Ok(())
     }
 
-    /// It has no size.
+    /// No-op: an NFS volume has no size.
     fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
-    /// The server would tell of its whole disk, or let the caller wait.
+    /// Reports no usage: the server would return that of its entire disk, or block the caller.
     fn usage(&self, _: &VolumeLocation, _: &Path) -> Result<Option<VolumeUsage>, DriverError> {
         Ok(None)
     }
@@ -142,22 +142,22 @@ fn is_overdue(state: &View, pod: &PodRef, now: Timestamp) -> bool {
     })
 }
 
-/// An address, a Service of the cluster, or a name that the machine's name servers know.
+/// Resolves a server given as an IP address, a Service name, or a name known to the machine's DNS servers.
 fn resolve(state: &View, server: &str) -> Result<IpAddr, String> {
     let mut host = server.trim_matches(['[', ']']).to_owned();
     if let Some(key) = service_named(server) {
-        let service = stored(state, &key).ok_or_else(|| format!("there is no Service {server}"))?;
+        let service = stored(state, &key).ok_or_else(|| format!("cannot resolve NFS server: there is no Service {server}"))?;
         let field = |name| object::str_at(&service, &["spec", name]);
-        // The address of a pod would not be the server's for as long as the mount lasts.
+        // Headless Services are rejected, because a pod IP may change while the volume is mounted.
         let lasting = field("externalName").or(field("clusterIP")).filter(|it| *it != "None");
-        host = lasting.ok_or_else(|| format!("the Service {server} has no cluster IP"))?.to_owned();
+        host = lasting.ok_or_else(|| format!("cannot resolve NFS server: Service {server} has no cluster IP"))?.to_owned();
     }
-    let unknown = |why: String| format!("the address of {host} is not known: {why}");
+    let unknown = |why: String| format!("cannot resolve NFS server {host}: {why}");
     let found = (host.as_str(), 0).to_socket_addrs().map_err(|it| unknown(it.to_string()))?.next();
-    found.map(|found| found.ip()).ok_or_else(|| unknown("it has none".to_owned()))
+    found.map(|found| found.ip()).ok_or_else(|| unknown("no addresses found".to_owned()))
 }
 
-/// `name.namespace.svc`, with the cluster's domain or without.
+/// Parses `name.namespace.svc`, with or without the cluster domain.
 fn service_named(server: &str) -> Option<ObjectKey> {
     let server = server.trim_end_matches('.');
     let short = server.strip_suffix(".cluster.local").unwrap_or(server).strip_suffix(".svc")?;
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_may_be_a_service_with_a_cluster_ip() {
+    fn nfs_server_resolves_service_cluster_ip() {
         let service = |name: &str, address: &str| {
             (
                 ObjectKey::new(resources::SERVICES, "ns", name),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_overdue_when_its_grace_is_over_or_it_is_gone() {
+    fn pod_is_overdue_after_grace_period_or_removal() {
         let pod = |name: &str, metadata| {
             (ObjectKey::new(resources::PODS, "ns", name), json!({"metadata": metadata}))
         };

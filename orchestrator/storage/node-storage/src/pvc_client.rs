@@ -1,4 +1,4 @@
-//! The agent's way to the objects of storage, and its figures of claims for Prometheus.
+//! The node agent's client for storage API objects, and its PersistentVolumeClaim (PVC) usage metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use podium_telemetry::Exposition;
 use podium_types::{ObjectKey, Step};
 use serde_json::Value;
 
-/// A metric: its name behind `kubelet_volume_stats_`, what it says, and where that stands.
+/// A `kubelet_volume_stats_` metric: name, help text and value getter.
 type VolumeMetric = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
 const FIGURES: [VolumeMetric; 6] = [
-    ("kubelet_volume_stats_capacity_bytes", "How large the volume of a claim is.", |it| {
+    ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes.", |it| {
         it.bytes.total
     }),
-    ("kubelet_volume_stats_used_bytes", "How much of it is taken.", |it| it.bytes.used),
-    ("kubelet_volume_stats_available_bytes", "How much of it can still be had.", |it| {
+    ("kubelet_volume_stats_used_bytes", "Used bytes in the volume.", |it| it.bytes.used),
+    ("kubelet_volume_stats_available_bytes", "Available bytes in the volume.", |it| {
         it.bytes.available
     }),
-    ("kubelet_volume_stats_inodes", "How many files it has room for.", |it| it.inodes.total),
-    ("kubelet_volume_stats_inodes_used", "How many it has.", |it| it.inodes.used),
-    ("kubelet_volume_stats_inodes_free", "How many more it can have.", |it| it.inodes.available),
+    ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", |it| it.inodes.total),
+    ("kubelet_volume_stats_inodes_used", "Used inodes in the volume.", |it| it.inodes.used),
+    ("kubelet_volume_stats_inodes_free", "Free inodes in the volume.", |it| it.inodes.available),
 ];
 
-/// Reads this member's replica, and asks the API as this node.
+/// Reads from the local store, and calls the API with this node's identity.
 pub struct Storage {
     store: Arc<dyn StoreHandle>,
     client: SharedClient,
@@ -63,7 +63,7 @@ fn error_of(refusal: ApiError) -> StorageError {
     }
 }
 
-/// Writes how full each claim is, once however many pods have it.
+/// Writes the usage of each PVC once, regardless of how many pods mount it.
 pub fn write_figures(page: &mut Exposition, volumes: &[PodVolumeUsage]) {
     let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
         .iter()

@@ -1,14 +1,13 @@
-//! The driver `replicated.podium.dev`, and the node's loop for each volume that it has a copy of.
+//! Replicated volume driver (`replicated.podium.dev`), with one reconcile task for each volume that has a replica on this node.
 //!
 //! ```text
-//!   ReplicatedVolumes ──┐                    ┌──► the store
-//!                       ├──► one task each ──┼──► a thread for each piece of work ──► podium_disks::mirror
-//!   the agent's calls ──┘    around a Keeper └──► the agent, to kill pods
+//! ReplicatedVolumes ──┐                      ┌──► the store
+//! agent calls ────────┴──► task per volume ──┴──► thread per operation ──► disk operations, or pod kills via the agent
 //! ```
 //!
-//! At rest a volume is a sleeping task; its writer looks at the gates twice a second. Without volumes there is one watch.
+//! An idle volume costs one sleeping task, and its primary polls for I/O holds twice a second. Without volumes only one watch runs.
 //!
-//! Deliberately elsewhere: every decision (`podium_replicated_volumes`).
+//! All decisions are made in `podium_replicated_volumes`.
 
 mod failure_detector;
 mod kernel;
@@ -37,29 +36,29 @@ use super::told;
 pub use failure_detector::Reachability;
 use reconciler::{MountWaiter, Task, TaskMessage};
 
-/// What the loops of all volumes share.
+/// The state shared by all volume tasks.
 pub struct Replicator {
     pub own: Identity,
-    /// The same as in `own`.
+    /// The parsed form of the address in `own`.
     pub address: Ipv4Addr,
     pub timings: Timings,
     pub state: Arc<dyn StoreHandle>,
     pub client: SharedClient,
     pub disks: Arc<Disks>,
     pub absence: Arc<Reachability>,
-    /// It is there before any volume is looked at.
+    /// Set before any volume is reconciled.
     pub agent: OnceLock<Agent>,
-    /// By the volume's handle.
+    /// Task channels by volume handle.
     pub tasks: Mutex<BTreeMap<String, UnboundedSender<TaskMessage>>>,
 }
 
-/// The driver, as the agent sees it.
+/// The agent's volume driver for replicated volumes.
 pub struct ReplicatedDriver(pub Arc<Replicator>);
 
 impl Replicator {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // These do not wait for the state: a node that is cut off has none, and has pods to kill.
+            // Open volumes must not wait for cluster state: a partitioned node has none, but may have to kill pods.
             for handle in self.disks.open_mirrors() {
                 self.tell(&handle, TaskMessage::Changed);
             }
@@ -81,7 +80,7 @@ impl Replicator {
         })
     }
 
-    /// Tells the task of a volume; one that has none gets it.
+    /// Sends a message to a volume's task, starting the task if necessary.
     fn tell(self: &Arc<Self>, handle: &str, word: TaskMessage) {
         let mut tasks = self.tasks();
         let task = tasks.entry(handle.to_owned()).or_insert_with(|| {
@@ -89,18 +88,18 @@ impl Replicator {
             tokio::spawn(Task::new(Arc::clone(self), handle).run(words));
             task
         });
-        // A task takes itself out of the table before it ends.
+        // The send cannot fail: a task removes itself from the map before it exits.
         drop(task.send(word));
     }
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<String, UnboundedSender<TaskMessage>>> {
-        // No holder of the lock can leave it half changed.
+        // Lock poisoning is harmless: no holder can leave the map inconsistent.
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ReplicatedDriver {
-    /// Blocks until the wish has its answer, or the task's patience is over. Gives what pods are to see, if it was for that.
+    /// Blocks until the request completes or times out. For a mount, returns the path to expose to pods.
     fn wish(&self, wish: MountRequest, volume: &NodeVolume) -> Result<PathBuf, DriverError> {
         let (answer, answered) = std::sync::mpsc::channel();
         let (block, options) = (volume.block, volume.mount_options.clone());
@@ -108,31 +107,33 @@ impl ReplicatedDriver {
             &volume.place.handle,
             TaskMessage::Wish(wish, MountWaiter { block, options, answer }),
         );
-        answered.recv().map_err(|_| DriverError("nobody looks after the volume".to_owned()))?
+        answered.recv().map_err(|_| DriverError("the volume's reconciler dropped the request".to_owned()))?
     }
 }
 
 impl VolumeDriver for ReplicatedDriver {
-    /// Takes the volume from whoever has it. Nothing is put at the staging place: it would keep a volume that was fenced from being closed.
+    /// Takes the volume over from its current primary. Nothing is mounted at the staging path, since that would prevent closing a fenced
+    /// volume.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         self.0.disks.mirror(&volume.place.handle).map_err(told)?;
         self.wish(MountRequest::Mount, volume).map(drop)
     }
 
-    /// It may have been fenced since it was staged. The agent has just seen again that this node may have it.
+    /// Requests the mount again, since the volume may have been fenced after staging. The agent has just rechecked that this node may use
+    /// it.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         bind_mount(&self.wish(MountRequest::Mount, volume)?, &to.target, to.read_only)
     }
 
-    /// A PersistentVolume gets its capacity when the record has it, open or not, so nothing is left to do.
+    /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether open or not.
     fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
-    /// It may stay open for a while, to bring copies up to date; that keeps nobody from taking it.
+    /// The volume may stay open for a while to resync replicas. That does not prevent a takeover.
     fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
         if self.0.disks.mirror(&place.handle).is_err() {
-            // Nothing was ever opened under such a name.
+            // No volume was ever opened under this handle.
             return Ok(());
         }
         let volume = NodeVolume { place: place.clone(), ..NodeVolume::default() };

@@ -1,4 +1,4 @@
-//! What a keeper is told, and what it answers.
+//! Inputs and outputs of the replicated volume reconciler.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,33 +9,33 @@ use podium_types::kinds::podium::replicated_volume::{
     CopyId, CopyOffer, ReplicatedVolume, ReplicatedVolumeStatus,
 };
 
-/// Who the node is.
+/// The identity of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Its name.
+    /// The node name.
     pub node: String,
-    /// Another after each boot.
+    /// The boot ID, which changes at every boot.
     pub boot: String,
-    /// Where it offers copies.
+    /// The address on which the node exports replicas.
     pub address: String,
 }
 
-/// How long things may take. No safety rests on them.
+/// Replication timeouts. Data safety does not depend on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// A copy's machine that is silent for this long is cut off, and its gate holds. The least that NVMe can be told.
+    /// A replica that is silent for this long is disconnected and its I/O is held. This is the shortest timeout that NVMe supports.
     pub silence: Duration,
-    /// A call to the store is given up after this, and made again. Longer than an election.
+    /// Timeout after which a store call is retried. Longer than a leader election.
     pub call: Duration,
-    /// A gate that has held for this long shows that the writer was cut off rather than the copy, or the copy would be stale by now.
-    /// A little more waiting is then cheaper than bringing it up to date.
+    /// An I/O hold this long means that the primary was partitioned rather than the replica, which would otherwise be marked stale by now.
+    /// Waiting a little longer is then cheaper than a resync.
     pub long_hold: Duration,
-    /// That little more: a commit, a new offer, another commit, a connection.
+    /// The extra wait after a long hold: enough for a commit, a new export, another commit and a reconnect.
     pub healing: Duration,
-    /// A writer whose gate has held for this long kills its pods, also if it is not cut off. It outlasts several elections, and the
-    /// pods have hung all the while.
+    /// A primary whose I/O has been held this long kills its pods, even if it is not partitioned. This spans several elections, during
+    /// which the pods have been blocked.
     pub patience: Duration,
-    /// A file system is frozen no longer than this for the commit that detaches a copy.
+    /// The longest that a filesystem stays frozen for the commit that detaches a replica.
     pub freeze: Duration,
     /// The longest that a mount waits for stale replicas on live nodes. A replica that missed few writes rejoins within a second.
     pub rejoin: Duration,
@@ -57,7 +57,7 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// For machines that are so many times slower.
+    /// Multiplies all timeouts by `factor`, for slower machines.
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {
         Self {
@@ -72,203 +72,201 @@ impl Timings {
     }
 }
 
-/// The volume as the store has had it.
+/// A stored version of a ReplicatedVolume.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
-    /// Of its last change.
+    /// The revision of the last change.
     pub revision: u64,
-    /// Order and record.
+    /// The volume's spec and status.
     pub volume: Arc<ReplicatedVolume>,
 }
 
-/// What the machine has of the volume.
+/// The observed local state of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedVolume {
-    /// How large its copy is; `None` without one, or while its disk cannot be read.
+    /// The size of the local replica; `None` if it is missing or its disk is unreadable.
     pub bytes: Option<u64>,
-    /// Under which name that is offered.
+    /// The name under which the replica is exported.
     pub offer: Option<String>,
-    /// The volume, if it is open here, wholly or in part.
+    /// Set if the volume is fully or partly open on this node.
     pub open: Option<OpenVolume>,
 }
 
-/// The volume on its writer.
+/// The state of an open volume on its primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenVolume {
-    /// For how many copies it has slots.
+    /// The number of RAID slots.
     pub width: usize,
-    /// How large it is.
+    /// The volume size.
     pub bytes: u64,
-    /// Pods may have it.
+    /// True if pods may be using the volume.
     pub mounted: bool,
-    /// The ways to copies that are not given up.
+    /// The RAID members that have not been dropped.
     pub legs: BTreeMap<CopyId, RaidMember>,
 }
 
-/// The way to one copy.
+/// The primary's connection to one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
-    /// The offer that it was last connected to; `None` for the writer's own copy.
+    /// The export it last connected to; `None` for the primary's own replica.
     pub offer: Option<String>,
-    /// Whether that connection lives. A leg that is held although it does has a failing disk.
+    /// True if the connection is up. A member that is held while connected has a failing disk.
     pub connected: bool,
-    /// How it stands.
     pub state: RaidMemberState,
 }
 
-/// See [`RaidMember`].
+/// The state of a [`RaidMember`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaidMemberState {
-    /// Its gate holds writes, or will hold the next.
+    /// Writes to the member are held, or the next one will be.
     Held,
-    /// It needs more steps of [`DiskOperation::Seed`].
+    /// The member needs more steps of [`DiskOperation::Seed`].
     Seeding {
         /// The part of the volume that has not been scanned yet.
         left_bytes: u64,
     },
-    /// It is being brought up to date.
+    /// The member is resyncing.
     Syncing {
-        /// That are still to be looked at.
+        /// The bytes that remain to be scanned.
         left_bytes: u64,
     },
-    /// It has on its disk all that was acknowledged.
+    /// All acknowledged writes are on the member's disk.
     InSync,
-    /// The kernel goes on without it.
+    /// The kernel has failed the member and continues without it.
     Failed,
 }
 
-/// What the node believes of the cluster. Both may be wrong.
+/// The node's failure detectors. Either may be wrong.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
-    /// Whether it has not heard most voters for so long that they would take it for dead, and start its pods elsewhere. It is asked only
-    /// while a gate holds.
+    /// Returns whether this node has lost contact with a majority of voters for so long that they would declare it dead and reschedule its
+    /// pods. Called only while I/O is held.
     pub is_cut_off: &'a dyn Fn() -> bool,
-    /// Whether the node of a name is taken for dead. It is asked only while a volume waits for that node.
+    /// Returns whether the named node is considered dead. Called only while a volume waits for that node.
     pub is_away: &'a dyn Fn(&str) -> bool,
 }
 
-/// What the node's pods ask for.
+/// A request on behalf of the node's pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MountRequest {
-    /// To have the volume here, whoever has it now.
+    /// Mount the volume here, taking it over from any other node.
     Mount,
-    /// Nothing any more.
+    /// The pods no longer need the volume.
     Unmount,
 }
 
-/// What is to be begun. The end of each is told to the keeper.
+/// The operations to start. The caller reports each completion to the reconciler.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// With the store.
     pub call: Option<StoreCall>,
-    /// With the file or the volume.
+    /// An operation on the replica file or the volume.
     pub work: Option<DiskOperation>,
-    /// With gates.
+    /// An operation on I/O holds.
     pub gate: Option<IoHoldOperation>,
-    /// When to look again if nothing happens.
+    /// The delay until the next reconcile pass if nothing happens.
     pub pause: Duration,
 }
 
-/// A call to the store itself. Each is answered with the record as it is afterwards.
+/// A call to the store that bypasses the node's cache. Each returns the resulting record.
 #[derive(Debug, Clone, PartialEq)]
 pub enum StoreCall {
-    /// Nothing more.
+    /// Only read the record.
     Read,
-    /// Change the record, if it is still this one.
+    /// Update the status if the record is unchanged (compare-and-swap).
     Commit(Record, ReplicatedVolumeStatus),
 }
 
-/// What may take long, and wait for a gate. Each may be repeated.
+/// An idempotent operation that may be slow or block on held I/O.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskOperation {
-    /// Make the copy's file.
+    /// Create the replica file.
     Make {
-        /// At least.
+        /// The minimum size.
         bytes: u64,
-        /// Without a file system.
+        /// True for a raw block volume.
         block: bool,
-        /// On which disk; any if empty.
+        /// The target disk; any disk if empty.
         disk: String,
-        /// From which Allotment; blank if empty.
+        /// The Allotment to clone; empty for a blank volume.
         source: String,
     },
-    /// Make it at least so large.
+    /// Expand the replica file to at least this size.
     Enlarge(u64),
-    /// Erase it.
+    /// Erase the replica file.
     Erase,
-    /// Fence it, and offer it under a name that was never used.
+    /// Fence the replica, then export it under a name that was never used before.
     Offer,
-    /// Take its offer back, and wait until all that was written is on its disk.
+    /// Revoke the replica's export and wait until all writes are on disk.
     Fence,
-    /// Copy it into the snapshot of this name; a file system that is mounted here is frozen meanwhile.
+    /// Copy the replica to the named snapshot. A locally mounted filesystem is frozen during the copy.
     CopyOut {
-        /// The Allotment.
+        /// The name of the snapshot's Allotment.
         name: String,
-        /// Without a file system.
+        /// True for a raw block volume.
         block: bool,
     },
-    /// Open the volume on it alone.
+    /// Open the volume with only the local replica.
     Open {
-        /// Its number.
+        /// The ID of the local replica.
         own: CopyId,
-        /// For how many copies there are to be slots.
+        /// The number of RAID slots.
         width: usize,
     },
-    /// Make a copy a leg, and bring it up to date.
+    /// Add a replica as a RAID member and resync it.
     Join {
-        /// Which.
+        /// The replica to add.
         leg: CopyId,
-        /// Where; `None` is the writer's own.
+        /// The replica's export; `None` for the primary's own replica.
         offer: Option<CopyOffer>,
         /// The dirty bitmap does not cover its differences, so it is seeded first.
         whole: bool,
     },
     /// Copy the next used blocks to a replica that is [`RaidMemberState::Seeding`]. A step is short, so other work can run in between.
     Seed(CopyId),
-    /// Have so many slots.
+    /// Set the number of RAID slots.
     SetWidth(usize),
-    /// Make the volume so large.
+    /// Expand the volume to this size.
     Grow(u64),
-    /// Have its file system written out, and hold its writers.
+    /// Flush and freeze the filesystem.
     Freeze,
-    /// Let them go on.
+    /// Thaw the filesystem.
     Thaw,
-    /// Make it ready for pods.
+    /// Make the volume available to pods.
     Mount,
-    /// Undo that.
+    /// Withdraw the volume from pods.
     Unmount,
-    /// Unmount and close it.
+    /// Unmount and close the volume.
     Close,
 }
 
-/// What waits for no gate. Each may be repeated.
+/// An idempotent operation that never blocks on held I/O.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IoHoldOperation {
-    /// Lead a held leg to a new offer of its copy.
+    /// Reconnect a held member to a new export of its replica.
     Heal(CopyId, CopyOffer),
-    /// Go on without a leg.
+    /// Drop a member and continue without it.
     GiveUp(CopyId),
-    /// End all pods that have the volume, by SIGKILL and for good; they are told why.
+    /// Permanently terminate all pods that use the volume with SIGKILL, and report this reason.
     Kill(&'static str),
-    /// Give up all legs.
+    /// Drop all members.
     Abandon,
 }
 
-/// For logs: without the names of offers, which are secret.
+/// Formats the operation for logs, omitting export names, which are secret.
 impl fmt::Display for DiskOperation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Make { .. } => out.write_str("make the copy"),
-            Self::Enlarge(bytes) => write!(out, "enlarge the copy to {bytes} bytes"),
-            Self::Erase => out.write_str("erase the copy"),
-            Self::Offer => out.write_str("offer the copy"),
-            Self::Fence => out.write_str("fence the copy"),
+            Self::Make { .. } => out.write_str("create the replica"),
+            Self::Enlarge(bytes) => write!(out, "expand the replica to {bytes} bytes"),
+            Self::Erase => out.write_str("erase the replica"),
+            Self::Offer => out.write_str("export the replica"),
+            Self::Fence => out.write_str("fence the replica"),
             Self::CopyOut { name, .. } => write!(out, "take the snapshot {name}"),
             Self::Open { .. } => out.write_str("open"),
-            Self::Join { leg, whole: true, .. } => write!(out, "join copy {leg}, all of it"),
-            Self::Join { leg, whole: false, .. } => write!(out, "join copy {leg}"),
-            Self::Seed(leg) => write!(out, "seed copy {leg}"),
-            Self::SetWidth(width) => write!(out, "have slots for {width} copies"),
+            Self::Join { leg, whole: true, .. } => write!(out, "add replica {leg} with a full resync"),
+            Self::Join { leg, whole: false, .. } => write!(out, "add replica {leg}"),
+            Self::Seed(leg) => write!(out, "seed replica {leg}"),
+            Self::SetWidth(width) => write!(out, "set the number of RAID slots to {width}"),
             Self::Grow(bytes) => write!(out, "grow to {bytes} bytes"),
             Self::Freeze => out.write_str("freeze"),
             Self::Thaw => out.write_str("thaw"),
@@ -279,14 +277,14 @@ impl fmt::Display for DiskOperation {
     }
 }
 
-/// Likewise.
+/// Formats the operation for logs, omitting export names, which are secret.
 impl fmt::Display for IoHoldOperation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Heal(leg, _) => write!(out, "heal the way to copy {leg}"),
-            Self::GiveUp(leg) => write!(out, "go on without copy {leg}"),
-            Self::Kill(why) => write!(out, "kill its pods, as {why}"),
-            Self::Abandon => out.write_str("let all gates go"),
+            Self::Heal(leg, _) => write!(out, "reconnect replica {leg}"),
+            Self::GiveUp(leg) => write!(out, "drop replica {leg}"),
+            Self::Kill(why) => write!(out, "kill the volume's pods because {why}"),
+            Self::Abandon => out.write_str("release all I/O holds"),
         }
     }
 }

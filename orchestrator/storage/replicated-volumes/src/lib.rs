@@ -1,31 +1,39 @@
-//! What a node decides about one replicated volume, as its writer or for its copy. Pure: the node and the simulation run it.
+//! Replicated volume state machine (synchronous replication, comparable to DRBD): one node's decisions as primary or secondary. It does no
+//! I/O, so both the node and the simulator run it.
 //!
 //! ```text
-//!   the record ───────────┐                    ┌──► the store: read, or commit      one call at a time in each of the three,
-//!   what the kernel shows ├──► Keeper::plan ───┼──► Work: may wait for a gate       side by side: a gate that holds keeps
-//!   what pods wish, now ──┘                    └──► GateWork: waits for none        nobody from releasing it
+//! stored record ───────┐             ┌──► store call: read or commit
+//! kernel state ────────┼──► plan ────┼──► disk operation: may block on held I/O
+//! mount request, time ─┘             └──► I/O hold operation: never blocks on held I/O
 //! ```
 //!
-//! # The rules
+//! One operation of each kind runs at a time and the three kinds run concurrently, so held I/O never prevents its own release.
 //!
-//! 1. **Taking over.** A node whose copy is in sync commits that it is the writer, fences its own file, commits that it alone is in
-//!    sync, and opens. Its predecessor needs every copy in sync for each write, so this one fence stops it.
-//! 2. **A copy fails.** Its gate holds. The writer commits that it is stale, and gives the leg up when a record says so that still
-//!    names this writer. The last copy in sync is never called stale.
-//! 3. **A copy returns.** The writer commits that it is joining, has it brought up to date, and commits that it is in sync. A copy that
-//!    is joining is given up no sooner than one in sync: a commit that was not answered may still be made.
-//! 4. **A copy has rebooted**, and may lack writes that were not flushed. It is not offered again before it is stale. Until then it
-//!    may take over.
-//! 5. **A writer that cannot go on**, because it has a successor, or a gate holds while it is cut off or for too long, kills its
-//!    pods, and only then lets its gates go.
-//! 6. **Pods start on a redundant volume.** The mount waits for the secondaries to rejoin. Below the volume's minimum of in-sync
-//!    replicas it is not mounted, and rule 5 applies if it already is.
+//! # Rules
 //!
-//! The record that a keeper acts on never goes back, and the first is read from the store itself: a node's own part of the state
-//! may be older than what its predecessor has done. Beyond that a keeper may be forgotten at any moment.
+//! **1. Takeover.** A node with an in-sync replica commits that it is the primary, fences its own replica, commits that only this replica
+//! is in sync, and opens the volume. The old primary needs every in-sync replica for each write, so this single fence stops it.
 //!
-//! Deliberately elsewhere: the record and its legal changes (`podium_types`), where copies are and where pods run (`podium_controllers`),
-//! and the kernel's side (`podium_disks::replicated`).
+//! **2. Replica failure.** I/O to the replica is held. The primary commits that it is stale, and drops the RAID member once a record
+//! confirms this and still names the same primary. The last in-sync replica is never marked stale.
+//!
+//! **3. Rejoin.** The primary commits that the replica is joining, resyncs it, and commits that it is in sync. A joining replica is dropped
+//! no earlier than an in-sync one, because an unacknowledged commit may still be applied.
+//!
+//! **4. Replica reboot.** The replica may have lost unflushed writes, so it is not exported again until it is marked stale. Until then it
+//! may take over.
+//!
+//! **5. Self-fencing.** A primary kills its pods if it has a successor, or if I/O is held while it is partitioned or for too long. Only
+//! then does it release held I/O.
+//!
+//! **6. Pods start on a redundant volume.** The mount waits for the secondaries to rejoin. Below its minimum of in-sync replicas the volume
+//! is not mounted, and rule 5 applies if it already is.
+//!
+//! The reconciler never acts on an older record than before. It reads the first one directly from the store, because the node's cache may
+//! predate a previous reconciler's actions. Otherwise its state may be lost at any time.
+//!
+//! The record and its valid transitions are in `podium_types`, replica and pod placement in `podium_controllers`, and kernel operations in
+//! `podium_disks::replicated`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

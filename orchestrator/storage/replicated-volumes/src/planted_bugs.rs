@@ -1,33 +1,33 @@
-//! Known-bad decisions about replicated volumes; see [`podium_types::switched_bugs`].
+//! Injected bugs for mutation tests of volume replication; see [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
-    /// A node takes the volume although its copy is stale.
+    /// A node with a stale replica takes over.
     StaleTakesOver,
-    /// The new writer opens without fencing the old one.
+    /// The new primary opens the volume without fencing the old one.
     OpenUnfenced,
-    /// The new writer leaves the other copies in sync, and writes without them.
+    /// The new primary leaves the other replicas marked in sync but writes without them.
     OthersStayInSync,
-    /// A writer takes its successor's record for its own.
+    /// A primary treats its successor's record as its own.
     IgnoreSuccessor,
-    /// A gate is released before its copy is stale.
+    /// Held I/O is released before the replica is marked stale.
     ReleaseBeforeCommit,
-    /// The gate of a copy that joins is released, although the commit that it is in sync may still be made.
+    /// A joining replica's held I/O is released while the commit that marks it in sync may still be applied.
     ReleaseInDoubt,
-    /// The last copy in sync is called stale.
+    /// The last in-sync replica is marked stale.
     LastCopyStale,
-    /// A copy is called in sync while it is brought up to date.
+    /// A replica is marked in sync while it is still resyncing.
     InSyncTooSoon,
-    /// A copy that has rebooted is offered while it counts as in sync.
+    /// A rebooted replica is exported while it still counts as in sync.
     OfferAfterReboot,
-    /// A copy that has never been in sync gets only what is marked as changed.
+    /// A replica that was never in sync receives only the dirty blocks.
     PartialForNew,
-    /// No slots are kept for copies that are away, so that what they miss is forgotten.
+    /// No RAID slots are reserved for absent replicas, so the writes they miss are not tracked.
     NoSlotsKept,
-    /// Gates are let go while the pods live.
+    /// Held I/O is released while the pods are still running.
     AbandonBeforeKill,
     /// An older record replaces a newer one.
     RecordGoesBack,
-    /// A snapshot is taken of a copy that is stale.
+    /// A snapshot is taken of a stale replica.
     SnapshotOfStale,
     /// Pods keep a volume that has dropped below its minimum of in-sync replicas.
     WriteBelowMinimum,

@@ -1,7 +1,7 @@
-//! What a node remembers of one volume between two looks, and how a look is made.
+//! Replicated volume reconciler: the state kept between reconcile passes, and the structure of a pass.
 //!
-//! A look is a [`ReconcilePass`]: each part says what it would have done and what the record should be, and of that is begun what has a free
-//! lane. All the rest is found again by the next look.
+//! In a [`ReconcilePass`], each submodule proposes operations and status changes. An operation starts only if none of its kind is in
+//! flight; the next pass derives the rest again.
 
 mod failover;
 mod primary;
@@ -27,16 +27,16 @@ use crate::interface::{
 use crate::planted_bugs::{self, Bug};
 use self_fencing::SelfFencing;
 
-/// A writer looks at its gates this often. It adds to the stall of a copy that hangs, and is all that an idle volume costs.
+/// The primary's poll interval for I/O holds. It adds to the stall caused by a hung replica, and is an idle volume's only cost.
 const WATCH: Duration = Duration::from_millis(500);
-/// While a leg is held or brought up to date, and before a call or the work on a gate is tried again.
+/// The poll interval while a member is held or resyncing, and the retry delay for store calls and I/O hold operations.
 const SOON: Duration = Duration::from_millis(200);
-/// While something is amiss that the record will not tell the end of, such as a node that is away; before work is tried again.
+/// The poll interval for problems whose end does not change the record, such as a node being down, and the retry delay for disk operations.
 const LATER: Duration = Duration::from_secs(2);
-/// A copy at rest only looks whether its file is there.
+/// The poll interval of an idle replica, which only checks that its file exists.
 const REST: Duration = Duration::from_secs(30);
 
-/// One volume on one node; see the crate.
+/// The state machine for one volume on one node. The crate documentation lists its rules.
 #[derive(Debug)]
 pub struct VolumeReconciler {
     own: Identity,
@@ -45,24 +45,24 @@ pub struct VolumeReconciler {
     lanes: InFlight,
     file: File,
     session: Session,
-    /// With the epoch in which it was first looked at.
+    /// The pending request, with the epoch in which it was first processed.
     wish: Option<(MountRequest, Option<u64>)>,
     answer: Option<Result<(), String>>,
-    /// A writer that has failed lets others try first.
+    /// The earliest time for a takeover. A failed primary lets other nodes try first.
     take_at: Duration,
     is_done: bool,
 }
 
 #[derive(Debug, Default)]
 struct Store {
-    /// Whether the store itself has answered once.
+    /// True once a direct store call has succeeded.
     has_answered: bool,
-    /// The newest; none if the node has no copy.
+    /// The newest record; `None` if the node has no replica.
     record: Option<Record>,
-    /// The last commit on that record. It may be made at any time until there is a newer one, so it is repeated until then.
+    /// The last commit attempted on that record. It may be applied at any time until a newer record exists, so it is retried until then.
     pending: Option<ReplicatedVolumeStatus>,
     is_called: bool,
-    /// It is to be read again.
+    /// True if the record must be read again.
     is_doubted: bool,
     call_at: Duration,
     committed_at: Duration,
@@ -70,30 +70,31 @@ struct Store {
 
 #[derive(Debug, Default)]
 struct InFlight {
-    /// With the epoch in which it was begun.
+    /// The running disk operation, with the epoch in which it started.
     work: Option<(DiskOperation, u64)>,
-    /// What has failed, and until when it is left alone.
+    /// Failed operation kinds and the end of their backoff.
     paused: Vec<(Discriminant<DiskOperation>, Duration)>,
     gate: Option<IoHoldOperation>,
     gate_at: Duration,
 }
 
-/// What this keeper has seen done to the file. That the kernel shows it does not say that it was done to the end.
+/// Operations on the replica file that this reconciler saw complete. Kernel state alone does not prove completion.
 #[derive(Debug, Default)]
 struct File {
-    /// It was made or enlarged for this size.
+    /// The size for which the file was created or expanded.
     sized_for: Option<u64>,
     is_erased: bool,
-    /// It was fenced in this epoch, and not offered since.
+    /// The epoch in which the replica was fenced, if it has not been exported since.
     fenced_in: Option<u64>,
-    /// It has an offer that nobody can have used, unless the record has changed since the revision on which that was told.
+    /// Set while the export is known to be unused. Holds the revision at which it was published, if any; after a later change it may have
+    /// been used.
     fresh_offer: Option<Option<u64>>,
     snapshot: Option<CopySnapshot>,
-    /// Why the last work on it has failed.
+    /// The error of the last operation on the file.
     trouble: String,
 }
 
-/// What counts only while the volume is open.
+/// State that is valid only while the volume is open.
 #[derive(Debug, Default)]
 struct Session {
     peers: BTreeMap<CopyId, raid_members::Peer>,
@@ -104,7 +105,7 @@ struct Session {
     retreat: Option<SelfFencing>,
 }
 
-/// One look at a volume of which the node has a copy.
+/// One reconcile pass over a volume that has a replica on this node.
 struct ReconcilePass<'a> {
     keeper: &'a mut VolumeReconciler,
     seen: &'a ObservedVolume,
@@ -113,12 +114,12 @@ struct ReconcilePass<'a> {
     revision: u64,
     volume: &'a ReplicatedVolume,
     me: &'a CopyOrder,
-    /// What the record should be.
+    /// The desired status.
     next: ReplicatedVolumeStatus,
     todo: &'a mut PendingOperations,
 }
 
-/// What could be begun, the most urgent first. Each is right without those before it.
+/// Candidate operations, most urgent first. Each is safe to run without the preceding ones.
 #[derive(Default)]
 struct PendingOperations {
     works: Vec<DiskOperation>,
@@ -126,7 +127,6 @@ struct PendingOperations {
 }
 
 impl VolumeReconciler {
-    /// One that knows nothing yet.
     #[must_use]
     pub fn new(own: Identity, timings: Timings) -> Self {
         Self {
@@ -148,7 +148,7 @@ impl VolumeReconciler {
         self.timings.patience = patience;
     }
 
-    /// What the node's own part of the state has of the volume, however old; `None` if it has nothing any more.
+    /// Supplies the volume from the node's cache, which may be stale; `None` if it is no longer cached.
     pub fn hear(&mut self, record: Option<Record>) {
         match (record, &self.store.record) {
             (Some(record), Some(_)) => self.adopt(record),
@@ -156,13 +156,13 @@ impl VolumeReconciler {
         }
     }
 
-    /// The end of a [`StoreCall`]: what the store had after it; `None` if the node has no copy of such a volume.
+    /// Completes a [`StoreCall`] with the resulting record; `None` if the node has no replica of the volume.
     pub fn answered(&mut self, record: Option<Record>, now: Duration) {
         (self.store.is_called, self.store.has_answered) = (false, true);
         if let Some(record) = record {
             self.adopt(record);
         } else {
-            // What is forgotten here may be newer than this answer, which has no revision.
+            // The discarded record may be newer than this response, which has no revision.
             self.store.is_doubted |= self.store.record.take().is_some();
             self.store.pending = None;
         }
@@ -170,13 +170,13 @@ impl VolumeReconciler {
             if self.store.pending.is_some() { now.saturating_add(LATER) } else { now };
     }
 
-    /// The end of a [`StoreCall`] of which nothing is known.
+    /// Completes a [`StoreCall`] whose outcome is unknown.
     pub fn unanswered(&mut self, now: Duration) {
         (self.store.is_called, self.store.is_doubted) = (false, true);
         self.store.call_at = now.saturating_add(SOON);
     }
 
-    /// The end of the [`DiskOperation`].
+    /// Completes the running [`DiskOperation`].
     pub fn worked(&mut self, outcome: Result<(), String>, now: Duration) {
         let Some((work, epoch)) = self.lanes.work.take() else { return };
         let is_done = outcome.is_ok();
@@ -199,12 +199,12 @@ impl VolumeReconciler {
             (DiskOperation::Thaw | DiskOperation::Open { .. }, _) if is_done => {
                 self.session.frost = primary::FreezeState::None;
             }
-            (DiskOperation::Close, _) if !is_done => self.retreat("it could not be closed"),
+            (DiskOperation::Close, _) if !is_done => self.retreat("the volume could not be closed"),
             _ => {}
         }
     }
 
-    /// The end of the [`IoHoldOperation`].
+    /// Completes the running [`IoHoldOperation`].
     pub fn gate_worked(&mut self, is_done: bool, now: Duration) {
         let Some(work) = self.lanes.gate.take() else { return };
         if !is_done {
@@ -214,7 +214,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Says what the pods ask for, until it is [answered](Self::answer) or replaced.
+    /// Sets the mount request, which stays pending until it is [answered](Self::answer) or replaced.
     pub fn wish(&mut self, wish: Option<MountRequest>) {
         if wish == Some(MountRequest::Unmount) {
             self.session.mount.cancel();
@@ -222,39 +222,39 @@ impl VolumeReconciler {
         (self.wish, self.answer) = (wish.map(|wish| (wish, None)), None);
     }
 
-    /// What has become of the wish, once. To be asked after each [`Self::plan`].
+    /// Takes the result of the mount request, if any. Call after each [`Self::plan`].
     pub fn answer(&mut self) -> Option<Result<(), String>> {
         self.answer.take()
     }
 
-    /// Why a wish has no answer yet, for people.
+    /// Returns a human-readable reason why the request is still pending.
     #[must_use]
     pub fn waits_for(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
         let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
         match own {
-            _ if self.session.retreat.is_some() => "it is still being taken from its last pods",
+            _ if self.session.retreat.is_some() => "the volume is still being fenced from its previous pods",
             _ if !self.file.trouble.is_empty() => &self.file.trouble,
-            Some((volume, _)) if volume.in_sync().next().is_none() => "no copy is in sync",
-            Some((volume, me)) if !volume.is_in_sync(me) => "this node's copy is not in sync yet",
+            Some((volume, _)) if volume.in_sync().next().is_none() => "no replica is in sync",
+            Some((volume, me)) if !volume.is_in_sync(me) => "this node's replica is not in sync yet",
             Some((volume, _))
                 if self.store.pending.is_none() && self.session.mount.is_waiting() =>
             {
                 return redundancy::describe_wait(volume);
             }
-            Some(_) if self.store.pending.is_none() => "its copies do not answer",
-            Some(_) | None => "the store does not answer",
+            Some(_) if self.store.pending.is_none() => "the volume's replicas are not responding",
+            Some(_) | None => "the cluster store is not responding",
         }
         .to_owned()
     }
 
-    /// Whether the node has nothing to do with the volume any more, as of the last [`Self::plan`].
+    /// Returns whether the node is no longer involved with the volume, as of the last [`Self::plan`].
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// What is to be begun now. `seen` was observed after the end of all that the keeper has been told the end of.
+    /// Returns the operations to start. `seen` must have been observed after every completion reported so far.
     pub fn plan(&mut self, seen: &ObservedVolume, around: ClusterView<'_>, now: Now) -> Plan {
         let ClusterView { is_cut_off, is_away } = around;
         let (mut todo, at) = (PendingOperations::default(), now.monotonic);
@@ -317,22 +317,22 @@ impl VolumeReconciler {
         self.lanes.paused.iter().find(|(kind, _)| *kind == discriminant(work)).map(|it| it.1)
     }
 
-    /// The node has no copy. Its file stays: bytes are erased by an order alone.
+    /// Handles a volume without a replica on this node. The file stays: data is erased only on explicit request.
     fn leave(&mut self, seen: &ObservedVolume, todo: &mut PendingOperations) {
         if seen.open.is_some() {
-            self.retreat("this node has no copy of it any more");
+            self.retreat("this node no longer has a replica of the volume");
         } else if seen.offer.is_some() {
             todo.works.push(DiskOperation::Fence);
         }
         if self.wishes(MountRequest::Mount) && self.store.is_certain() {
-            self.settle(Err("this node has no copy of it".to_owned()));
+            self.settle(Err("this node has no replica of the volume".to_owned()));
         }
         if seen.open.is_none() {
             self.file = File::default();
         }
     }
 
-    /// What needs no record, so that it goes on without the store.
+    /// Plans the work that needs no record, so that it continues while the store is unavailable.
     fn tend(&mut self, seen: &ObservedVolume, now: Duration, todo: &mut PendingOperations) {
         let is_mounted = seen.open.as_ref().is_some_and(|open| open.mounted);
         if let Some(retreat) = &mut self.session.retreat {
@@ -382,7 +382,7 @@ impl VolumeReconciler {
     fn begin_work(&mut self, mut works: Vec<DiskOperation>) -> Option<DiskOperation> {
         // Seeding always has a next step, and would starve the work behind it.
         works.sort_by_key(|work| matches!(work, DiskOperation::Seed(_)));
-        // Whatever else is done to a frozen file system would keep it so, or wait for it.
+        // Any other operation on a frozen filesystem would prolong the freeze or block on it.
         let is_frozen = matches!(self.session.frost, primary::FreezeState::Since(_));
         let may = |work: &DiskOperation| {
             self.paused_until(work).is_none() && (!is_frozen || *work == DiskOperation::Thaw)
@@ -451,7 +451,7 @@ impl File {
                 self.snapshot = Some(CopySnapshot { name: name.clone(), phase, message });
                 return;
             }
-            // A file that was there already is left at its size.
+            // An existing file keeps its size.
             (DiskOperation::Make { .. }, Ok(())) => {
                 (self.sized_for, self.is_erased) = (Some(0), false)
             }
@@ -477,7 +477,7 @@ impl File {
 }
 
 impl ReconcilePass<'_> {
-    /// Gives what the record should be.
+    /// Runs the pass and returns the desired status.
     fn run(mut self) -> ReplicatedVolumeStatus {
         self.check_wish();
         match &self.seen.open {
@@ -493,20 +493,20 @@ impl ReconcilePass<'_> {
         self.next
     }
 
-    /// Pods were let wish for the volume at some moment. Whoever has taken it for pods since was let later.
+    /// Fails an outdated mount request. A node that has since taken the volume for its pods was authorized more recently.
     fn check_wish(&mut self) {
         let status = &self.volume.status;
         let Some((MountRequest::Mount, since)) = &mut self.keeper.wish else { return };
         let is_later = status.epoch > *since.get_or_insert(status.epoch);
         let is_writer = status.writer == Some(self.me.id);
         if is_later && status.serving && !is_writer {
-            self.keeper.settle(Err("another node has taken it meanwhile".to_owned()));
+            self.keeper.settle(Err("another node has taken over the volume since the request".to_owned()));
         } else if !self.volume.spec.is_member(self.me.id) && !is_writer {
-            self.keeper.settle(Err("this node's copy is being erased".to_owned()));
+            self.keeper.settle(Err("this node's replica is being erased".to_owned()));
         }
     }
 
-    /// Whether pods have the volume here, or wait for it.
+    /// Returns whether local pods use the volume or wait for it.
     fn is_wanted(&self) -> bool {
         let is_mounted = self.seen.open.as_ref().is_some_and(|open| open.mounted);
         let has_pods = is_mounted && self.keeper.session.retreat.is_none();
@@ -515,20 +515,20 @@ impl ReconcilePass<'_> {
             || self.keeper.work() == Some(&DiskOperation::Mount)
     }
 
-    /// Whether the record says, or may come to say without another commit being decided, that a copy is in sync.
+    /// Returns whether a replica is recorded as in sync, or could become so through a commit that was already issued.
     fn counts(&self, id: CopyId) -> bool {
         let status = &self.volume.status;
         self.volume.spec.is_member(id)
             && (status.in_sync.contains(&id) || status.copy(id).lag.joining)
     }
 
-    /// The other copies that are in sync, and stay so by this round's commit.
+    /// The other replicas that are in sync and remain so after this pass's commit.
     fn others_in_sync(&self, id: CopyId) -> BTreeSet<CopyId> {
         let all = self.volume.in_sync().map(|it| it.id);
         all.filter(|other| *other != id && self.next.in_sync.contains(other)).collect()
     }
 
-    /// Its offer goes with that: a connection that was given up may still bring writes, so none is made to the same offer again.
+    /// Marks a replica stale and clears its export. An abandoned connection may still deliver writes, so an export is never reused.
     fn call_stale(&mut self, id: CopyId) {
         let was_in_sync = self.next.in_sync.remove(&id);
         let Some(copy) = self.next.copies.iter_mut().find(|it| it.id == id) else { return };
@@ -538,7 +538,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// The name of the snapshot that is ordered of a copy, and has neither been taken nor failed.
+    /// The name of the snapshot requested from a replica, unless it has completed or failed.
     fn snapshot_due(&self, id: CopyId) -> Option<&str> {
         let order = self.volume.spec.snapshot.as_ref().filter(|order| order.copy == id)?;
         let kept = self.keeper.file.snapshot.as_ref().filter(|_| id == self.me.id);
@@ -547,7 +547,7 @@ impl ReconcilePass<'_> {
         (!is_over && self.volume.spec.is_member(id)).then_some(&order.name)
     }
 
-    /// Whether a copy is to stay as the writer has left it.
+    /// Returns whether the primary detached a replica for a snapshot, so that it must stay unmodified.
     fn is_detached(&self, id: CopyId) -> bool {
         let said = self.volume.status.copy(id).snapshot.as_ref();
         said.is_some_and(|it| self.snapshot_due(id) == Some(&it.name))

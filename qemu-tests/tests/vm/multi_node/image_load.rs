@@ -13,7 +13,7 @@ fn a_loaded_image_runs_everywhere(rig: &mut Rig) -> anyhow::Result<()> {
     let (label, file) = (getrandom::u64()?.to_string(), tempfile::NamedTempFile::new()?);
     let path = file.path().display().to_string();
     std::fs::write(&path, "something else")?;
-    refused(rig.podium(&["load", &path]), "n3: it is no tar archive")?;
+    refused(rig.podium(&["load", &path]), "n3: not a tar archive")?;
     let image = content::labelled(&rig.cluster.layout().cache(), "loaded", &label)?;
     image.write_archive(IMAGE, file.path())?;
     rig.podium(&["load", &path])?;

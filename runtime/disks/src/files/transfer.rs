@@ -1,4 +1,4 @@
-//! Files that leave the machine, or come from elsewhere: only what was written travels.
+//! Export and import of volume files. Only written extents are transferred.
 
 use std::fs::File;
 use std::io;
@@ -9,14 +9,13 @@ use crate::disk::{Disk, Purpose};
 use crate::error::{DiskError, failed};
 use crate::sparse_copy::{self, Extent};
 
-/// Bytes at their offset, or why no more come.
+/// An offset and its data, or the error that ends the stream.
 type Chunk<Data> = io::Result<(u64, Data)>;
 
 impl Disks {
-    /// How large a snapshot is, and those of its parts of `part_bytes` in which something was written, each with its offset.
+    /// Returns a snapshot's size and its written chunks of `part_bytes`, with their offsets.
     ///
-    /// # Errors
-    /// It is not there, or no snapshot: a volume would change while it is read.
+    /// Fails if the file is missing or is not a snapshot, because a volume could change while it is read.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "offsets within the file, and `part_bytes` is a constant of the backup format"
@@ -44,10 +43,9 @@ impl Disks {
         Ok((bytes, parts.into_iter().map(read)))
     }
 
-    /// Makes a volume or a snapshot of exactly the ordered size from its parts, unless it is there. Between them are zeroes.
+    /// Creates a volume or snapshot of exactly the requested size from chunks, unless it exists. Gaps read as zeroes.
     ///
-    /// # Errors
-    /// [`DiskError`], also if the parts end with an error; nothing is left of the file then.
+    /// On error, including an error from `parts`, no partial file remains.
     pub fn fill<Data: AsRef<[u8]>>(
         &self,
         order: &FileSpec<'_>,

@@ -1,7 +1,7 @@
-//! The folder of one volume in an export: made, and erased.
+//! Creation and removal of a volume's directory in an NFS export.
 //!
-//! What is in an export is the work of pods, and they may still be at it. So no link is followed, which would lead to this machine's
-//! own files, and the removal takes bounded stack and descriptors however deep they have nested their folders.
+//! Pods control the contents and may still be changing them. So symlinks, which could point to this machine's files, are not followed, and
+//! removal uses bounded stack and descriptors at any nesting depth.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -10,12 +10,12 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-/// How deep the removal goes; what lies deeper is moved to the top first. Each level holds two descriptors and a call.
+/// The recursion limit. Deeper directories are first moved to the top. Each level holds two descriptors and a stack frame.
 const LEVELS_MAX: usize = 32;
-/// Refuses everything but a folder.
+/// Flags that open only a real directory.
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Everybody may write to it. One that is there stays.
+/// Creates a world-writable directory, or keeps an existing one.
 pub(super) fn make(export: &OwnedFd, name: &str) -> Result<(), Errno> {
     let mode = Mode::from_raw_mode(0o777);
     match mkdirat(export, name, mode) {
@@ -24,7 +24,7 @@ pub(super) fn make(export: &OwnedFd, name: &str) -> Result<(), Errno> {
     }
 }
 
-/// With all that is in it. One that is not there is erased.
+/// Removes a directory recursively. A missing directory is not an error.
 pub(super) fn erase(export: &OwnedFd, name: &str) -> Result<(), Errno> {
     let top = match openat(export, name, FOLDER, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
@@ -35,7 +35,7 @@ pub(super) fn erase(export: &OwnedFd, name: &str) -> Result<(), Errno> {
     unlinkat(export, name, AtFlags::REMOVEDIR)
 }
 
-/// Says whether something was moved to `top`, and is still to be removed there.
+/// Empties a directory. Returns whether entries were moved to `top` and still need removal.
 fn empty(folder: &OwnedFd, top: &OwnedFd, level: usize) -> Result<bool, Errno> {
     let mut has_moved = false;
     for entry in Dir::read_from(folder)? {
@@ -48,7 +48,7 @@ fn empty(folder: &OwnedFd, top: &OwnedFd, level: usize) -> Result<bool, Errno> {
     Ok(has_moved)
 }
 
-/// One thing of a folder. Says the same as [`empty`].
+/// Removes one entry. The result is that of [`empty`].
 fn remove(folder: &OwnedFd, name: &CStr, top: &OwnedFd, level: usize) -> Result<bool, Errno> {
     match openat(folder, name, FOLDER, Mode::empty()) {
         Err(Errno::NOENT) => Ok(false),
@@ -61,7 +61,7 @@ fn remove(folder: &OwnedFd, name: &CStr, top: &OwnedFd, level: usize) -> Result<
             unlinkat(folder, name, AtFlags::REMOVEDIR).map(|()| has_moved)
         }
         Ok(_) => {
-            // Should the name be taken, the next attempt has another.
+            // If the name is taken, the next attempt uses another.
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
             renameat(folder, name, top, format!("moved-{now}")).map(|()| true)
         }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_link_is_followed_and_no_depth_is_too_much() {
+    fn removal_ignores_symlinks_and_handles_any_depth() {
         let (export, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let root = OwnedFd::from(fs::File::open(export.path()).unwrap());
         fs::write(own.path().join("key"), "").unwrap();

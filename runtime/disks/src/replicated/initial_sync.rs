@@ -23,10 +23,8 @@ use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
 const ZEROING_BYTES: u64 = 32 << 20;
 
 impl MirroredVolume<'_> {
-    /// Seeds a leg for about this long, and adds it to the array once all of it is seeded. Does nothing for any other leg.
-    ///
-    /// # Errors
-    /// I/O errors of the array or the replica. The leg is given up then.
+    /// Seeds a member for about `budget`, and adds it to the array when seeding is complete. Does nothing for a member that is not being
+    /// seeded. On an I/O error the member is dropped.
     pub fn seed(&self, leg: u32, budget: Duration) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;

@@ -1,7 +1,7 @@
-//! A gate: a device of dm-multipath with one path, which holds what that path fails (`queue_if_no_path`).
+//! I/O hold: a dm-multipath device with one path, which queues I/O when the path fails (`queue_if_no_path`).
 //!
-//! md alone would not do: it takes no notice of a flush that fails, and acknowledges a write as soon as one copy has it. A gate
-//! that is given up becomes a device of errors, which md throws out when it next meets it.
+//! md alone is not enough, because it ignores failed flushes and acknowledges a write that only one replica has. To drop a member, the
+//! table is replaced with the error target, and md fails the member at its next I/O.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use crate::error::{DiskError, failed};
 const SECTOR_BYTES: u64 = 512;
 const MULTIPATH: &str = "multipath";
 
-/// That of one leg, whether it is there or not.
+/// A handle to one member's I/O hold, which may not exist.
 #[derive(Debug)]
 pub(super) struct IoHold(String);
 
-/// One that is there.
+/// The status of an existing I/O hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HoldStatus {
     pub(super) device: u64,
@@ -31,14 +31,14 @@ pub(super) struct HoldStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HoldState {
-    /// To the device of this number.
+    /// I/O passes to the device with this number.
     Open(u64),
     Held,
     GivenUp,
 }
 
 impl HoldStatus {
-    /// The kernel's.
+    /// The kernel's name for the device.
     pub(super) fn name(&self) -> String {
         format!("dm-{}", minor(self.device))
     }
@@ -58,10 +58,10 @@ impl IoHold {
     }
 
     pub(super) fn look(&self) -> Result<Option<HoldStatus>, DiskError> {
-        Ok(self.with("look at", |mapper| mapper.status(&self.0))?.map(seen))
+        Ok(self.with("get the status of", |mapper| mapper.status(&self.0))?.map(seen))
     }
 
-    /// In front of the first bytes of a device.
+    /// Creates the hold over the first `bytes` of a device.
     pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
         let device =
             self.with("make", |mapper| mapper.create(&self.0, &leading(behind, bytes)?))?;
@@ -69,10 +69,10 @@ impl IoHold {
     }
 
     pub(super) fn lead_to(&self, behind: u64, bytes: u64) -> Result<(), DiskError> {
-        self.with("lead on", |mapper| mapper.replace(&self.0, &leading(behind, bytes)?))
+        self.with("redirect", |mapper| mapper.replace(&self.0, &leading(behind, bytes)?))
     }
 
-    /// Not one that holds: that would let its writes go to where they have failed.
+    /// Extends the hold. Fails while I/O is queued, because a table reload would resend it to the failed path.
     pub(super) fn lengthen(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
         match self.look()? {
             Some(seen) if seen.bytes >= bytes => Ok(seen),
@@ -89,10 +89,10 @@ impl IoHold {
         };
         let sectors = seen.bytes / SECTOR_BYTES;
         let errors = Target { kind: "error".to_owned(), sectors, text: String::new() };
-        self.with("give up", |mapper| mapper.replace(&self.0, &errors))
+        self.with("fail the I/O of", |mapper| mapper.replace(&self.0, &errors))
     }
 
-    /// md lets go of it a moment after it has said so.
+    /// Removes the device, with retries because md releases it asynchronously.
     pub(super) fn remove(&self) -> Result<(), DiskError> {
         self.with("remove", |mapper| {
             despite(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
@@ -108,19 +108,19 @@ impl IoHold {
     }
 }
 
-/// The kernel would find out too late that the device is too small, and leave the gate shut.
+/// Builds the multipath table. The size is checked here, because the kernel's check comes too late and leaves the hold blocked.
 fn leading(behind: u64, bytes: u64) -> io::Result<Target> {
     let (path, sectors) = (format!("{}:{}", major(behind), minor(behind)), bytes / SECTOR_BYTES);
     let size = sysfs::read(&Path::new("/sys/dev/block").join(&path).join("size"));
     if size.parse().unwrap_or(0) < sectors {
-        return Err(io::Error::other("the copy is smaller than the volume"));
+        return Err(io::Error::other("the replica is smaller than the volume"));
     }
-    // Three words of features, no handler, one group that comes first, one path with one argument.
+    // Three feature arguments, no hardware handler, one path group (the initial one), and one path with one argument.
     let text = format!("3 queue_if_no_path queue_mode bio 0 1 1 round-robin 0 1 1 {path} 1");
     Ok(Target { kind: MULTIPATH.to_owned(), sectors, text })
 }
 
-/// Of multipath's status, the path is the one word with a colon, and behind it stands `A` while it is active.
+/// Parses the multipath status. The path is the only word with a colon, and is followed by `A` while it is active.
 fn seen(status: Status) -> HoldStatus {
     let mut words = status.target.text.split(' ').skip_while(|word| !word.contains(':'));
     let behind = words.next().and_then(|path| {

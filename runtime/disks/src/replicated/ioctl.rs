@@ -1,6 +1,6 @@
-//! What md is told by ioctls (linux/raid/md_u.h).
+//! md ioctls (linux/raid/md_u.h).
 //!
-//! Why unsafe: the kernel reads memory that we point to, with a layout that only its headers know.
+//! Why unsafe: the ioctls take pointers to kernel structures.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -9,9 +9,9 @@ use std::os::fd::AsRawFd as _;
 
 use rustix::fs::{major, minor};
 
-/// `MD_DISK_ACTIVE` and `MD_DISK_SYNC`: it has been a leg, in the slot that its superblock names.
+/// `MD_DISK_ACTIVE` and `MD_DISK_SYNC`: re-add the device to the slot that its superblock names.
 pub(super) const RETURNS: u32 = 0b110;
-/// `MD_DISK_WRITEMOSTLY`: it is read only if no other can be.
+/// `MD_DISK_WRITEMOSTLY`: read from the device only if no other is available.
 pub(super) const FAR: u32 = 1 << 9;
 
 mod raw {
@@ -25,7 +25,7 @@ mod raw {
     nix::ioctl_write_ptr!(run, 9, 0x30, [u32; 3]);
 }
 
-/// An empty array is to take its shape from superblocks of version 1.2.
+/// Tells an empty array to take its geometry from version 1.2 superblocks.
 pub(super) fn expect_superblocks(array: &File) -> io::Result<()> {
     let mut info = [0; 18];
     info[..2].copy_from_slice(&[1, 2]);

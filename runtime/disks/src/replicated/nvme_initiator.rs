@@ -1,4 +1,4 @@
-//! The writer's end of NVMe over TCP: a connection to one offer, and its device.
+//! NVMe/TCP initiator: the primary's connection to one exported replica.
 //!
 //! Specifications: NVM Express Base 2.1, 4.7 (qualified names) and 3.9 (keep alive).
 
@@ -20,12 +20,12 @@ use crate::error::{DiskError, check_name, failed};
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
 const SUBSYSTEMS: &str = "/sys/class/nvme-subsystem";
-/// With the longest name of a volume, qualified names then have less than their 223 bytes.
+/// Keeps NQNs below their limit of 223 bytes with the longest volume name.
 const OFFER_BYTES_MAX: usize = 64;
-/// One queue of this depth fills a link of 10 Gbit/s, and each place in it is memory on both machines.
+/// One queue of this depth saturates 10 Gbit/s, and each entry costs memory on both machines.
 const QUEUE_DEPTH: u32 = 32;
 
-/// What an offer is called, and who alone is let in. Whoever lacks the second is not told the first.
+/// An export's subsystem NQN and its only allowed host NQN. Discovery shows the subsystem only to that host.
 #[derive(Debug)]
 pub(super) struct Nqns {
     pub(super) subsystem: String,
@@ -45,18 +45,18 @@ impl Nqns {
         Self { host: format!("{subsystem}:w"), subsystem }
     }
 
-    /// Of all that a volume has.
+    /// The NQN prefix of all exports of a volume.
     pub(super) fn beginning(volume: &str) -> String {
         format!("{OFFER}{volume}:")
     }
 }
 
-/// Whether it is there or not.
+/// A handle to a connection, which may not exist.
 #[derive(Debug)]
 pub(super) struct Connection(pub(super) Nqns);
 
 impl Connection {
-    /// Gives the number of its device. It ends for good when the other is silent for too long, or closes it.
+    /// Connects, and returns the device number. The connection ends permanently on a keep-alive timeout or when the target closes it.
     pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<u64, DiskError> {
         let Nqns { subsystem, host } = &self.0;
         let (id, seconds) = (hex(&digest(host)), patience.as_secs().max(1));
@@ -75,22 +75,22 @@ impl Connection {
             }
             despite(io::ErrorKind::NotFound, || self.device())
         };
-        connect().map_err(failed("connect to the copy at", Path::new(&address.to_string())))
+        connect().map_err(failed("connect to the replica at", Path::new(&address.to_string())))
     }
 
     pub(super) fn lives(&self) -> bool {
         self.among(CONTROLLERS).is_some_and(|it| sysfs::read(&it.join("state")) == "live")
     }
 
-    /// The kernel takes leave of the other, and waits a minute if that has just died: so a thread does it, which nobody waits for.
+    /// Disconnects on a detached thread, because the kernel waits a minute for a target that has just died.
     pub(super) fn end(&self) {
         let Some(controller) = self.among(CONTROLLERS) else { return };
-        // Opened here: the controller's number may be another's by then.
+        // Open the file now: the controller number may be reused before the thread runs.
         let Ok(mut switch) = File::options().write(true).open(controller.join("delete_controller"))
         else {
             return;
         };
-        // Without it, the connection ends when its offer is fenced.
+        // If the thread cannot start, the connection ends when the export is fenced.
         let _ = std::thread::Builder::new().spawn(move || switch.write_all(b"1"));
     }
 
@@ -98,7 +98,7 @@ impl Connection {
         let subsystem = self.among(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
         let name = named(&subsystem, "nvme").into_iter().find(|it| it.ends_with("n1"));
         let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
-        // The kernel shows the file, and the device's size, a moment before it lets anybody use the device.
+        // The device node and its size appear shortly before the device can be opened.
         match File::open(path) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => {
                 Err(io::ErrorKind::NotFound.into())

@@ -1,6 +1,6 @@
-//! The other end of NVMe over TCP: a file that the kernel serves to one writer (nvmet, in configfs).
+//! NVMe/TCP target (nvmet, in configfs), which exports a replica file to one primary.
 //!
-//! An offer is reached from the moment at which its port links to it, which is the last step of making it and the first of fencing it.
+//! An export is reachable while its port links to it. Linking is the last step of creation, and unlinking the first step of fencing.
 
 use std::fs;
 use std::io;
@@ -25,7 +25,7 @@ pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), D
         (subsystem(&names.subsystem), Path::new(TARGET).join("hosts").join(&names.host));
     let device = namespace(&names.subsystem);
     for folder in [&own, &device, &host] {
-        fs::create_dir(folder).map_err(failed("make an offer of", file))?;
+        fs::create_dir(folder).map_err(failed("export", file))?;
     }
     write(&device.join("device_path"), &file.to_string_lossy())?;
     sysfs::put(&device.join("enable"), "1")
@@ -34,7 +34,7 @@ pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), D
         .map_err(failed("offer", file))
 }
 
-/// The name of the offer by which the file can be reached.
+/// The name of the file's active export.
 pub(super) fn standing(volume: &str, file: &Path) -> Option<String> {
     let ports = Path::new(TARGET).join("ports");
     let is_linked = |name: &String| {
@@ -44,7 +44,7 @@ pub(super) fn standing(volume: &str, file: &Path) -> Option<String> {
     name.strip_prefix(&Nqns::beginning(volume)).map(str::to_owned)
 }
 
-/// Those of this file, also one that was made in part; without a file, all of the volume.
+/// Removes the file's exports, including partly created ones. Without a file, removes all exports of the volume.
 pub(super) fn fence(volume: &str, file: Option<&Path>) -> Result<(), DiskError> {
     for Nqns { subsystem: name, host } in all(volume, file).map(Nqns::of) {
         let own = subsystem(&name);
@@ -75,7 +75,7 @@ fn subsystem(name: &str) -> PathBuf {
     Path::new(TARGET).join("subsystems").join(name)
 }
 
-/// The port of an address, which listens while it links to any offer.
+/// Finds or creates the nvmet port of an address. It listens while it links to an export.
 fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,7 +94,7 @@ fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
     let port =
         ports.join(unused.ok_or(io::ErrorKind::QuotaExceeded).map_err(failed("add to", &ports))?);
     fs::create_dir(&port).map_err(failed("make", &port))?;
-    // The address last: by it, the port is known to be whole.
+    // The address is written last, because it marks the port as complete.
     let number = PORT.to_string();
     let settings =
         [("trtype", "tcp"), ("adrfam", "ipv4"), ("trsvcid", &number), ("traddr", &address)];

@@ -1,6 +1,6 @@
-//! md's RAID1 over the gates of a volume.
+//! The md RAID 1 array over a volume's I/O holds.
 //!
-//! Reading its attributes never waits. Writing one waits for md's lock, which it keeps while a gate holds one of its superblocks.
+//! Reading an attribute never blocks. Writing one takes md's lock, which md keeps while a superblock write is held.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -16,21 +16,21 @@ use super::sysfs::{self, despite};
 use crate::error::{DiskError, failed};
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
-/// How fast a copy is written anew while pods use the volume; without them, as fast as can be. md's own 1 MB/s would leave 100 GiB
-/// with a copy too few for a day.
+/// The minimum resync rate while pods use the volume; an idle volume resyncs at full speed. md's default of 1 MB/s would leave 100 GiB
+/// degraded for a day.
 const RESYNC_KIB_PER_SECOND: &str = "16384";
-/// So many ranges of chunks fit into one write of an attribute.
+/// The number of chunk ranges that fit into one sysfs write.
 const RANGES_AT_ONCE: usize = 128;
 
-/// That of one volume, whether it is there or not.
+/// A handle to a volume's array, which may not exist.
 #[derive(Debug)]
 pub(super) struct RaidArray(String);
 
-/// What md thinks of a leg.
+/// A member's state in md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemberState {
     InSync,
-    /// It is being written anew, or waits for that.
+    /// Resyncing, or waiting to resync.
     Behind,
     Faulty,
 }
@@ -60,13 +60,13 @@ impl RaidArray {
         self.member_in(&format!("dev-{}", gate.name()))
     }
 
-    /// What the copies that are being written anew have not been compared with yet.
+    /// The bytes that the current resync has not scanned yet.
     pub(super) fn left_bytes(&self) -> u64 {
         let done = self.read("sync_completed").split(' ').next().and_then(|it| it.parse().ok());
         self.bytes().saturating_sub(done.unwrap_or(0_u64).saturating_mul(512))
     }
 
-    /// md calls a leg in sync before it has flushed what it wrote there. It has done so when the recovery is over, or the next has begun.
+    /// md reports a member as in sync before flushing it. The flush is done when the recovery ends or the next one starts.
     pub(super) fn is_flushing(&self) -> bool {
         let is_written = |folder: &String| {
             self.member_in(folder) == Some(MemberState::Behind)
@@ -75,11 +75,11 @@ impl RaidArray {
         self.read("sync_action") == "recover" && !named(&self.at(""), "dev-").iter().any(is_written)
     }
 
-    /// On one copy.
+    /// Starts the array with one replica.
     pub(super) fn start(&self, gate: &HoldStatus, shape: ArrayGeometry) -> Result<(), DiskError> {
         let start = || {
             superblock::write_first(&open(&gate.path())?, shape)?;
-            // The last of the name goes a moment after it was stopped.
+            // A stopped array of the same name disappears asynchronously.
             despite(ErrorKind::AlreadyExists, || sysfs::put(Path::new(NEW_ARRAY), &self.0))?;
             let array = open(&self.device())?;
             ioctl::expect_superblocks(&array)?;
@@ -87,14 +87,14 @@ impl RaidArray {
             ioctl::run(&array)
         };
         start().map_err(failed("start", &self.device()))?;
-        // A discard would give reserved blocks away.
+        // A discard would deallocate reserved blocks.
         self.write("../queue/discard_max_bytes", "0")?;
-        // Nobody reads whether it was idle at its end, and to say so costs two flushes for each pause.
+        // The clean flag is never read, and maintaining it costs two flushes per idle period.
         self.write("safe_mode_delay", "0")?;
         self.write("sync_speed_min", RESYNC_KIB_PER_SECOND)
     }
 
-    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far`: the copy is another machine's.
+    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far` marks a remote replica.
     pub(super) fn add(
         &self,
         gate: &HoldStatus,
@@ -105,7 +105,7 @@ impl RaidArray {
             let (array, copy) = (open(&self.device())?, open(&gate.path())?);
             let state = ioctl::RETURNS | if far { ioctl::FAR } else { 0 };
             self.take_dirty_bits(&copy, shape)?;
-            // md tells nobody which numbers are taken.
+            // md does not expose which device numbers are in use.
             for number in 0..NUMBERS {
                 superblock::write_joining(&copy, shape, number)?;
                 match ioctl::add(&array, gate.device, number, state) {
@@ -115,10 +115,10 @@ impl RaidArray {
             }
             Err(ErrorKind::ResourceBusy.into())
         };
-        add().map_err(failed("add a copy to", &self.device()))
+        add().map_err(failed("add a replica to", &self.device()))
     }
 
-    /// A leg that was given up.
+    /// Removes a dropped member.
     pub(super) fn remove(&self, gate: &HoldStatus) -> Result<(), DiskError> {
         if self.member(gate).is_none() {
             return Ok(());
@@ -126,7 +126,7 @@ impl RaidArray {
         let state = self.at(&format!("dev-{}/state", gate.name()));
         sysfs::write(&state, "faulty")?;
         despite(ErrorKind::ResourceBusy, || sysfs::put(&state, "remove"))
-            .map_err(failed("take a copy from", &self.device()))
+            .map_err(failed("remove a replica from", &self.device()))
     }
 
     pub(super) fn set_width(&self, width: u32) -> Result<(), DiskError> {
@@ -137,7 +137,7 @@ impl RaidArray {
         }
     }
 
-    /// Of a gate that has become longer.
+    /// Makes md use the full size of an extended I/O hold.
     pub(super) fn use_all_of(&self, gate: &HoldStatus) -> Result<(), DiskError> {
         self.write(&format!("dev-{}/size", gate.name()), "0")
     }
@@ -146,8 +146,8 @@ impl RaidArray {
         self.write_when_idle("component_size", bytes / 1024)
     }
 
-    /// What it has grown by, md takes for dirty in memory alone, and so no write sets its bits on the disks. A copy that is away
-    /// would never get those writes once the volume has been closed.
+    /// Marks the range added by an expansion as dirty on disk. md marks it only in memory, so writes there set no on-disk bits, and an
+    /// absent replica would miss them once the volume has been closed.
     pub(super) fn dirty_behind(&self, bytes: u64) -> Result<(), DiskError> {
         let (first, end) = (superblock::chunks(bytes), superblock::chunks(self.bytes()));
         if first >= end {
@@ -163,7 +163,7 @@ impl RaidArray {
         }
     }
 
-    /// What the copy was sent and its writer was not: before md writes its own bits over them.
+    /// Merges the replica's dirty bits, which cover writes that the primary lacks, before md overwrites them.
     fn take_dirty_bits(&self, copy: &File, shape: ArrayGeometry) -> io::Result<()> {
         for ranges in superblock::dirty(copy, shape)?.chunks(RANGES_AT_ONCE) {
             let words: Vec<_> =
@@ -184,7 +184,7 @@ impl RaidArray {
         }
     }
 
-    /// md refuses while it compares copies, and also while it only looks whether it has to.
+    /// Retries a write that md rejects during a resync, or while it checks whether one is needed.
     fn write_when_idle(&self, name: &str, value: u64) -> Result<(), DiskError> {
         let path = self.at(name);
         despite(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))

@@ -1,5 +1,7 @@
-//! What the kernel does not remember of an open volume. It is kept in memory, so it ends with the boot as the kernel's part does, and no
-//! failing disk is needed for it. Each note is written before what it tells of is made, and removed after.
+//! State of an open replicated volume that the kernel does not track.
+//!
+//! It is on tmpfs, so it ends with the boot like the kernel's state and does not depend on a failing disk. Each entry is written before the
+//! object it describes is created, and removed afterwards.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,7 +16,7 @@ const JOINING: &str = "joining";
 const SEEDED: &str = "seeded";
 const GROWS_FROM: &str = "grows-from";
 
-/// The folder of one volume.
+/// The state directory of one volume.
 #[derive(Debug)]
 pub(super) struct RuntimeState(pub(super) PathBuf);
 
@@ -41,7 +43,7 @@ impl RuntimeState {
         named(&self.0, "").iter().filter_map(|name| name.parse().ok()).collect()
     }
 
-    /// A new leg, which is not known to be in sync until [`RuntimeState::joined`].
+    /// Records a new member, which is not known to be in sync until [`RuntimeState::joined`].
     pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
         self.end_seeding(leg)?;
         self.put(&format!("{leg}.{JOINING}"), "")?;
@@ -52,7 +54,7 @@ impl RuntimeState {
         self.put(&leg.to_string(), offer)
     }
 
-    /// `None` for the writer's own copy.
+    /// The member's export name; `None` for the local replica.
     pub(super) fn offer(&self, leg: u32) -> Option<String> {
         fs::read_to_string(self.0.join(leg.to_string())).ok().filter(|it| !it.is_empty())
     }
@@ -61,7 +63,7 @@ impl RuntimeState {
         self.0.join(format!("{leg}.{JOINING}")).exists()
     }
 
-    /// If this fails, it is found out again.
+    /// Records that the member is in sync. If this fails, the next observation repeats it.
     pub(super) fn joined(&self, leg: u32) {
         let _ = fs::remove_file(self.0.join(format!("{leg}.{JOINING}")));
     }
@@ -71,7 +73,7 @@ impl RuntimeState {
         unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
-    /// The offset up to which a leg has been seeded; `None` unless it is being seeded.
+    /// The offset up to which a member has been seeded; `None` unless it is being seeded.
     pub(super) fn seeded(&self, leg: u32) -> Option<u64> {
         fs::read_to_string(self.0.join(format!("{leg}.{SEEDED}"))).ok()?.parse().ok()
     }
@@ -85,7 +87,7 @@ impl RuntimeState {
         unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
-    /// From this size, unless that has begun before.
+    /// Records the size before an expansion, unless one is already in progress.
     pub(super) fn begin_growing(&self, bytes: u64) -> Result<(), DiskError> {
         self.put(GROWS_FROM, &self.grows_from().unwrap_or(bytes).to_string())
     }

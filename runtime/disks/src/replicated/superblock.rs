@@ -1,20 +1,20 @@
-//! The first MiB of a copy, which is md's: its superblock (version 1.2), that of its bitmap, and the dirty bits.
+//! Replica header: the first MiB, with the md superblock (version 1.2), the bitmap superblock and the write-intent bitmap.
 //!
-//! All zeroes is a head, too: nothing is dirty. Layouts: linux/raid/md_p.h, and the kernel's drivers/md/md-bitmap.h.
+//! An all-zero header is valid and has no dirty bits. Layouts: linux/raid/md_p.h and drivers/md/md-bitmap.h.
 
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 
-/// The volume's own bytes come behind it.
+/// The header size, and so the offset of the volume data.
 pub(crate) const HEAD_BYTES: u64 = 1 << 20;
-/// What one bit stands for. The first write to a clean chunk waits for its bit, and a copy that was away gets whole chunks; the head
-/// has bits for 127 TiB.
+/// The bytes per bitmap bit. The first write to a clean chunk waits for its bit, and a resync copies whole chunks. The header has bits for
+/// 127 TiB.
 const CHUNK_BYTES: u32 = 16 << 20;
-/// A chunk is clean again when nothing has been written to it for two or three times so long.
+/// A chunk becomes clean after two to three such periods without a write.
 const CLEANING_SECONDS: u32 = 5;
-/// How many legs an array can have at a time, those that are not yet taken out included.
+/// The maximum number of members, including dropped ones that have not been removed.
 pub(super) const NUMBERS: u32 = 16;
 
 const SECTOR_BYTES: u64 = 512;
@@ -22,12 +22,12 @@ const SUPERBLOCK_AT: u64 = 4096;
 const BITMAP_AT: u64 = 8192;
 const BITMAP_HEAD_BYTES: usize = 256;
 const SPARE: u16 = 0xffff;
-/// md forgets the dirty bits of an array that it opens if they were last cleared at its present count of events, which is 0 here.
+/// md ignores the bitmap at assembly if the event count equals the count at the last clearing, which is 0 here.
 const EVENTS_AT_OPENING: u64 = 2;
-/// And it writes all of a copy anew whose count is from before they were last cleared. Here the caller knows better.
+/// md fully resyncs a replica whose event count predates the last clearing. A high count leaves that decision to the caller.
 const EVENTS_OF_WHO_JOINS: u64 = 1 << 62;
 
-/// What is the same for all copies of an open volume.
+/// The parameters that all replicas of an open volume share.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ArrayGeometry {
     pub(super) id: [u8; 16],
@@ -35,25 +35,25 @@ pub(super) struct ArrayGeometry {
     pub(super) width: u32,
 }
 
-/// For the copy on which a volume is opened. Its bits stay.
+/// Writes the header of the replica that starts the array, and keeps its dirty bits.
 pub(super) fn write_first(copy: &File, shape: ArrayGeometry) -> io::Result<()> {
     copy.write_all_at(&superblock(shape, 0, EVENTS_AT_OPENING), SUPERBLOCK_AT)?;
     copy.write_all_at(&bitmap(shape), BITMAP_AT)?;
     copy.sync_all()
 }
 
-/// For a copy that joins as the leg of this number. md takes any empty slot if the one that it names is not.
+/// Writes the superblock of a replica that joins as member `number`. If the named slot is taken, md picks an empty one.
 pub(super) fn write_joining(copy: &File, shape: ArrayGeometry, number: u32) -> io::Result<()> {
     copy.write_all_at(&superblock(shape, number, EVENTS_OF_WHO_JOINS), SUPERBLOCK_AT)?;
     copy.sync_all()
 }
 
-/// How many chunks a volume of this size has.
+/// The number of bitmap chunks in a volume of this size.
 pub(super) fn chunks(bytes: u64) -> u64 {
     bytes.div_ceil(CHUNK_BYTES.into())
 }
 
-/// The chunks that a copy says are dirty.
+/// Reads a replica's dirty chunks.
 pub(super) fn dirty(copy: &File, shape: ArrayGeometry) -> io::Result<Vec<RangeInclusive<usize>>> {
     let chunks = usize::try_from(chunks(shape.bytes)).map_err(io::Error::other)?;
     let mut bits = vec![0; chunks.div_ceil(8)];
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_bits_are_one_range_and_those_behind_the_end_none() {
+    fn dirty_bits_merge_into_ranges_within_the_volume() {
         assert_eq!(ranges(&[0b1000_0101, 0b1111_0011], 13), [0..=0, 2..=2, 7..=9, 12..=12]);
     }
 

@@ -1,4 +1,4 @@
-//! Files of sysfs and configfs, and waiting for what the kernel does by itself.
+//! Access to sysfs and configfs attributes, with retries for asynchronous kernel work.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use crate::error::{DiskError, failed};
 
-/// For work of the kernel's own threads that takes milliseconds, on a machine that is busy.
+/// The retry timeout. The kernel's work takes milliseconds, but the machine may be busy.
 const SOON: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(10);
 
-/// Empty if there is none.
+/// Reads an attribute; empty if it is missing.
 pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
 }
@@ -24,7 +24,7 @@ pub(super) fn put(path: &Path, text: &str) -> io::Result<()> {
     File::options().write(true).open(path)?.write_all(text.as_bytes())
 }
 
-/// Tries again for a while as long as the error is of this kind.
+/// Retries `attempt` for a limited time while it fails with the given error kind.
 pub(super) fn despite<T>(
     passing: io::ErrorKind,
     mut attempt: impl FnMut() -> io::Result<T>,

@@ -1,4 +1,4 @@
-//! Images made up of letters: an image is its layers.
+//! Tests of the image garbage collection policy. Each letter of an image's name is a layer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn in_use(names: &[&str]) -> BTreeSet<Reference> {
     names.iter().map(|name| reference(name)).collect()
 }
 
-/// The names of images that may go, in order.
+/// The names of the deletable images, in order.
 fn unused(usage: &Usage, images: &[StoredImage], now: Duration) -> Vec<String> {
     let name = |image: &&StoredImage| image.names.first().unwrap().to_string();
     usage.unused(images, AGE_MIN, now).iter().map(name).collect()
@@ -46,7 +46,7 @@ fn full(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn nothing_is_in_excess_below_the_high_mark_and_from_there_it_is_down_to_the_low_one() {
+fn collection_runs_from_high_to_low_threshold() {
     let excess = |used_percent: u64| {
         let disk = DiskSpace { total_bytes: 10_000, free_bytes: 10_000 - used_percent * 100 };
         Thresholds::default().excess_bytes(disk)
@@ -56,7 +56,7 @@ fn nothing_is_in_excess_below_the_high_mark_and_from_there_it_is_down_to_the_low
 }
 
 #[test]
-fn least_recently_used_go_first_and_those_in_use_stay() {
+fn unused_images_are_deleted_in_lru_order() {
     let images = ["a", "b", "c", "d"].map(image);
     let mut usage = Usage::default();
     usage.note(&images, &in_use(&["a", "b", "c"]), at(0));
@@ -66,7 +66,7 @@ fn least_recently_used_go_first_and_those_in_use_stay() {
 }
 
 #[test]
-fn image_that_a_tag_has_left_is_in_use_by_its_digest() {
+fn untagged_image_stays_in_use_by_digest() {
     let mut old = image("a");
     old.names.clear();
     let images = [old.clone(), image("b")];
@@ -79,7 +79,7 @@ fn image_that_a_tag_has_left_is_in_use_by_its_digest() {
 }
 
 #[test]
-fn young_images_stay_and_one_that_comes_back_is_young_again() {
+fn minimum_age_applies_again_after_a_new_pull() {
     let images = ["a", "b"].map(image);
     let mut usage = Usage::default();
     usage.note(&images, &in_use(&[]), at(0));
@@ -91,7 +91,7 @@ fn young_images_stay_and_one_that_comes_back_is_young_again() {
 }
 
 #[test]
-fn as_many_go_as_are_needed_and_a_shared_layer_counts_with_its_last_image() {
+fn shared_layer_is_freed_with_its_last_image() {
     let images = ["ab", "bc", "cd", "x"].map(image);
     let unused: Vec<_> = images.iter().take(3).collect();
     let bytes = ["a", "b", "c", "d", "x"].map(|layer| (digest(layer), 10));

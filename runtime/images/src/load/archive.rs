@@ -1,4 +1,4 @@
-//! The files of a tar archive, by name and in any order. Nothing of it is written anywhere by the name that it has there.
+//! Random access to the files of a tar archive. Entry names are never used as paths on disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt as _;
 
 use super::{LoadError, invalid};
 
-/// An image has some dozen files.
+/// An image typically has a few dozen files.
 const ENTRIES_MAX: usize = 20_000;
-/// How gzip and zstd begin.
+/// The magic numbers of gzip and zstd.
 const COMPRESSED: [[u8; 2]; 2] = [[0x1f, 0x8b], [0x28, 0xb5]];
 
 pub(super) struct Archive {
@@ -22,7 +22,7 @@ enum Entry {
         at: u64,
         bytes: u64,
     },
-    /// Docker writes a layer that comes twice as `../<id>/layer.tar`.
+    /// Docker writes a duplicate layer as a link to `../<id>/layer.tar`.
     Link(String),
 }
 
@@ -31,9 +31,9 @@ impl Archive {
         match entries(&file) {
             Ok(entries) => Ok(Self { file, entries }),
             Err(_) if is_compressed(&file) => {
-                Err(invalid("the archive is compressed; give the tar file that is in it"))
+                Err(invalid("the archive is compressed; decompress it first"))
             }
-            Err(error) => Err(invalid(format!("it is no tar archive: {error}"))),
+            Err(error) => Err(invalid(format!("not a tar archive: {error}"))),
         }
     }
 
@@ -41,7 +41,7 @@ impl Archive {
         self.entries.contains_key(name)
     }
 
-    /// One file. It is to be read before the next is asked for.
+    /// Opens one file. Read it before opening the next.
     pub(super) fn file(&self, name: &str) -> Result<Take<&File>, LoadError> {
         let entry = match self.entries.get(plain(name)) {
             Some(Entry::Link(to)) => self.entries.get(to),
@@ -55,7 +55,7 @@ impl Archive {
         Ok(file.take(*bytes))
     }
 
-    /// A small one, whole.
+    /// Reads a file of at most `bytes_max` into memory.
     pub(super) fn read(&self, name: &str, bytes_max: usize) -> Result<Vec<u8>, LoadError> {
         let mut file = self.file(name)?;
         if file.limit() > bytes_max as u64 {
@@ -70,7 +70,7 @@ impl Archive {
 fn entries(mut file: &File) -> io::Result<BTreeMap<String, Entry>> {
     file.rewind()?;
     let (mut archive, mut entries) = (tar::Archive::new(file), BTreeMap::new());
-    // Raw: a long name would be read into memory however long it is, and the names that count here fit a header.
+    // Raw mode, because long names would be read into memory without a limit. The relevant names fit in a header.
     for (count, entry) in archive.entries_with_seek()?.raw(true).enumerate() {
         if count >= ENTRIES_MAX {
             return Err(io::Error::other(format!("it has more than {ENTRIES_MAX} entries")));

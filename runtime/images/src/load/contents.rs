@@ -1,8 +1,8 @@
-//! Which images an archive has, what they are called, and which of its files are their layers.
+//! Parsing of an archive's image list, names and layers.
 //!
-//! The OCI's image layout lists them in `index.json`, Docker's older form in `manifest.json`. Newer Dockers write both, and the first
-//! counts, since it has the digests that a registry would tell. The older form has no manifests: an image's digest is then that of its
-//! configuration, and a layer is known by its diff id alone.
+//! The OCI image layout uses `index.json`, and the legacy Docker format `manifest.json`. If both exist, `index.json` wins, because it has
+//! the registry's digests. The legacy format has no manifests: the image digest is that of the configuration, and layers are identified by
+//! diff ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,21 +18,21 @@ use crate::manifest::{Configuration, DOCUMENTS_MAX, Document, ImageDefaults};
 use crate::pull::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX};
 use crate::reference::{Digest, Reference, ReferenceError};
 
-/// All of them are named in one answer between machines.
+/// All names must fit into one response between machines.
 const NAMES_MAX: usize = 256;
-/// Where an index says what an image is called: containerd's full name, then the specification's, which may be a tag alone.
+/// The annotations that name an image: containerd's full name, then the OCI one, which may be only a tag.
 const ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
-/// An image as the archive's list has it.
+/// An entry of the archive's image list.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Entry {
     /// A manifest, or an index of several.
     Layout(Digest),
-    /// Files, whose paths all names of the image share.
+    /// A legacy Docker entry. All names of the image share the paths.
     Docker { config: Arc<str>, layers: Arc<[String]> },
 }
 
-/// An image whose documents are what their digests say.
+/// An image whose manifest and configuration match their digests.
 pub(super) struct VerifiedImage {
     pub(super) digest: Digest,
     pub(super) manifest: Digest,
@@ -44,7 +44,7 @@ pub(super) struct VerifiedImage {
 }
 
 pub(super) struct Layer {
-    /// In the archive.
+    /// The path in the archive.
     pub(super) path: String,
     pub(super) digest: Option<Digest>,
     pub(super) diff_id: Digest,
@@ -53,7 +53,7 @@ pub(super) struct Layer {
 /// Images with their names, if they have any.
 type ImageList = Vec<(Option<String>, Entry)>;
 
-/// The images that are to be taken, by name.
+/// The images to load, by name.
 pub(super) fn list(
     archive: &Archive,
     offer: &ArchiveUpload,
@@ -214,7 +214,7 @@ fn configuration(bytes: &[u8]) -> Result<Configuration, LoadError> {
         .map_err(|error| invalid(format!("its configuration cannot be read: {error}")))
 }
 
-/// An image that is known by its configuration.
+/// Builds an image that is identified by its configuration's digest.
 fn image(
     archive: &Archive,
     config: &[u8],
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_layers_are_refused_before_names_are_given_out() {
+    fn too_many_layers_are_rejected_before_names_are_expanded() {
         let with = |count: usize| {
             let layers = vec![""; count];
             let list = serde_json::json!([{"Config": "c", "RepoTags": ["a:1"], "Layers": layers}]);

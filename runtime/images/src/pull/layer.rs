@@ -53,7 +53,7 @@ impl Pull<'_> {
             remote.download(layer, &path).await?;
         }
         if self.neighbours.is_some() {
-            // Without it, others ask the registry.
+            // If the link fails, peers fall back to the registry.
             let _ = std::fs::hard_link(&path, self.store.packed(&layer.digest));
         }
         File::open(&path)
@@ -75,7 +75,7 @@ impl Pull<'_> {
         let unpacked = blocking(move || {
             let unpacked = stack.unpack(index, file, size, &limits);
             let _ = std::fs::remove_file(path);
-            // Nobody may begin with this layer before, even if the pull has been given up.
+            // The lock is held until here even if the pull was cancelled.
             drop(alone);
             unpacked
         });

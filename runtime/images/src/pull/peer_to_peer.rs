@@ -1,7 +1,7 @@
-//! Layers from other machines instead of the registry.
+//! Peer-to-peer layer downloads from other machines.
 //!
-//! The registry still says what a name means and who may have it. A neighbour is not trusted: what it sends counts if it has the layer's
-//! digest, and one that is slow or wrong only costs time.
+//! The registry still resolves names and authorizes access. Peers are untrusted: data is accepted only if it matches the layer's digest, so
+//! a slow or faulty peer only costs time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,25 +15,25 @@ use super::download::hash_file;
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 
-/// What a neighbour has to answer in, beside a microsecond for each byte: a registry is hardly slower.
+/// The base timeout per peer, plus a microsecond per byte. Registries are rarely slower.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Another machine that has pulled an image.
 pub trait LayerPeer: Send + Sync {
-    /// A layer as it came from its registry ([`crate::Images::lend`]), if the machine gives it.
+    /// Requests a compressed layer from the peer ([`crate::Images::lend`]).
     fn layer<'a>(
         &'a self,
         digest: &'a Digest,
     ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>>;
 }
 
-/// Whether the layer is at `path` now.
+/// Tries to download the layer from a peer to `path`, and returns whether that succeeded.
 pub(super) async fn borrow(
     neighbours: &[Box<dyn LayerPeer>],
     layer: &Descriptor,
     path: &Path,
 ) -> bool {
-    // What the registry has sent so far is gone on with.
+    // Resume a partial download from the registry instead.
     if path.exists() {
         return false;
     }
@@ -49,7 +49,7 @@ pub(super) async fn borrow(
     false
 }
 
-/// What a neighbour has sent so far. It goes, should the pull be given up.
+/// A partial download from a peer, deleted on drop.
 struct UnverifiedDownload(PathBuf);
 
 impl Drop for UnverifiedDownload {

@@ -1,7 +1,7 @@
-//! Finds a signature of an image at the place that has the image, before anything else of it is fetched.
+//! Lookup of cosign signatures at the endpoint that resolved an image, before the rest of the image is fetched.
 //!
-//! Where cosign puts them: under the tag `sha256-….sig`; or in bundles that refer to the image, which a registry lists itself or, if it
-//! cannot, under the tag `sha256-…`. Nothing here is believed: a signature counts by its key alone.
+//! cosign stores them under the tag `sha256-….sig`, or in bundles that are listed by the referrers API or under the fallback tag
+//! `sha256-…`. The registry is untrusted; only verification with a key counts.
 
 use serde_json::Value;
 
@@ -12,26 +12,25 @@ use crate::reference::Digest;
 use crate::registry::{Endpoint, RegistryError};
 use crate::signature::{PayloadFormat, Signature, SignatureRule, rule_for};
 
-/// Of one image, in either form; whoever may push can add any number.
+/// The limit on signatures examined per image and format. Anyone with push access can add more.
 const LOOKED_AT_MAX: usize = 32;
 /// A bundle with its proofs has some 10 kB.
 const SIGNATURE_BYTES_MAX: usize = 256 << 10;
 const SIMPLE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
-/// Its version follows.
+/// The media type prefix; a version follows.
 const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
 
-/// One search.
 struct Search<'a> {
     remote: &'a RemoteRepository<'a>,
     endpoint: &'a Endpoint,
     rule: &'a SignatureRule,
     image: &'a Digest,
-    /// How many signatures it has seen that do not count.
+    /// The number of signatures that were not accepted.
     others: usize,
 }
 
 impl Pull<'_> {
-    /// Makes sure that the store has the signature that this image needs, if it needs one.
+    /// Fetches and stores a valid signature, if the policy requires one.
     pub(super) async fn signed(
         &self,
         remote: &RemoteRepository<'_>,
@@ -60,7 +59,7 @@ impl Pull<'_> {
 impl Search<'_> {
     async fn under_tag(&mut self) -> Result<Option<Signature>, PullError> {
         let manifest = self.manifest(&format!("sha256-{}.sig", self.image.hex())).await?;
-        // The newest are the last.
+        // Newest first.
         for layer in entries(&manifest, "layers").rev().take(LOOKED_AT_MAX) {
             let Some(signature) = layer["annotations"][SIMPLE_ANNOTATION].as_str() else {
                 continue;
@@ -77,13 +76,13 @@ impl Search<'_> {
 
     async fn in_bundles(&mut self) -> Result<Option<Signature>, PullError> {
         let (repository, image) = (self.remote.reference.repository(), self.image);
-        // Registries that cannot list them say so in many ways.
+        // Registries without the referrers API fail in many different ways.
         let listed = self.endpoint.referrers(repository, image.as_str(), MANIFEST_BYTES_MAX).await;
         let mut index: Value = listed.map(|bytes| json(&bytes)).unwrap_or_default();
         if entries(&index, "manifests").next().is_none() {
             index = self.manifest(&format!("sha256-{}", image.hex())).await?;
         }
-        // Not all of them tell the type, so the others are looked at, too.
+        // Some registries omit the artifact type, so other referrers are examined too.
         let mut referrers: Vec<&Value> = entries(&index, "manifests").collect();
         referrers.sort_by_key(|referrer| !is_bundle(&referrer["artifactType"]));
         for referrer in referrers.into_iter().take(LOOKED_AT_MAX) {
@@ -105,14 +104,14 @@ impl Search<'_> {
         counts
     }
 
-    /// Null if it is not there.
+    /// Fetches a manifest; null if not found.
     async fn manifest(&self, selector: &str) -> Result<Value, PullError> {
         let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX);
         Ok(json(&or_empty(self.remote.retry(fetch).await)?))
     }
 
-    /// Empty if it is not there, or too large for a signature.
+    /// Fetches a blob; empty if not found or too large for a signature.
     async fn blob(&self, layer: &Value) -> Result<Vec<u8>, PullError> {
         let fits = layer["size"].as_u64().is_some_and(|size| size <= SIGNATURE_BYTES_MAX as u64);
         let Some(digest) = digest(layer).filter(|_| fits) else { return Ok(Vec::new()) };

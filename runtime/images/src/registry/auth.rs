@@ -4,17 +4,16 @@ use serde::Deserialize;
 
 use crate::config::Credential;
 
-/// What a registry asks for.
+/// An authentication challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Challenge {
-    /// Name and password.
     Basic,
-    /// A token from this address.
+    /// A token must be fetched from `realm`.
     Bearer { realm: String, service: Option<String>, scope: Option<String> },
 }
 
 impl Challenge {
-    /// Reads a `WWW-Authenticate` header. `None` if it asks for something unknown.
+    /// Parses a `WWW-Authenticate` header. Returns `None` for an unknown scheme.
     pub(super) fn read(header: &str) -> Option<Self> {
         let (scheme, rest) = header.trim().split_once(' ').unwrap_or((header.trim(), ""));
         if scheme.eq_ignore_ascii_case("basic") {
@@ -81,7 +80,7 @@ pub(super) enum Authorization {
     Bearer(String),
 }
 
-/// What a token server sends.
+/// A token server's response.
 #[derive(Deserialize)]
 pub(super) struct Token {
     token: Option<String>,
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_read_as_registries_write_them() {
+    fn challenges_of_real_registries_parse() {
         let text = r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#;
         assert_eq!(
             Challenge::read(text),

@@ -1,7 +1,7 @@
-//! For whom an image that is here may be used: who has signed it, and which logins its registry has given it to (KEP-2535).
+//! Access control for stored images: their signatures, and the credentials that have pulled them (KEP-2535).
 //!
-//! Both go by the image's digest, as it can be asked for under any name. An image of which no logins are noted is for everybody: a mirror
-//! has given it, or its registry without a login, or it came in an archive.
+//! Both are keyed by digest, because an image can be requested under any name. An image without recorded credentials is public: it came
+//! from a mirror, an anonymous pull or an archive.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::config::Credential;
 use crate::reference::Digest;
 use crate::signature::{Signature, SignatureRule};
 
-/// Of one image. Who has more asks the registry again.
+/// The limit of credentials per image. Beyond it, credentials are checked with the registry again.
 const LOGINS_MAX: usize = 256;
 
 impl Store {
@@ -20,7 +20,7 @@ impl Store {
         self.signatures(image).iter().any(|signature| rule.accepts(signature, image))
     }
 
-    /// Keeps a signature that has counted.
+    /// Stores an accepted signature.
     pub(crate) fn add_signature(&self, image: &Digest, new: Signature) -> Result<(), StoreError> {
         let mut all = self.signatures(image);
         all.push(new);
@@ -31,7 +31,7 @@ impl Store {
         read_record(&self.root.join("signatures").join(image.hex())).unwrap_or_default()
     }
 
-    /// Whether the image is for everybody, or for one of these logins at `host`. If that cannot be read, it is for nobody.
+    /// Whether the image is public, or was pulled from `host` with one of these credentials. An unreadable record denies access.
     pub(crate) fn is_for(&self, image: &Digest, host: &str, logins: &[Credential]) -> bool {
         let path = self.logins(image);
         if path.try_exists().is_ok_and(|exists| !exists) {
@@ -41,7 +41,7 @@ impl Store {
         logins.iter().any(|login| known.contains(&mark(image, host, login)))
     }
 
-    /// Notes that `host` has given the image to this login. To be done before the image is here.
+    /// Records that `host` accepted these credentials for the image. Call it before the image is stored.
     pub(crate) fn add_login(
         &self,
         image: &Digest,
@@ -57,7 +57,7 @@ impl Store {
         self.put_record(&path, &known)
     }
 
-    /// Makes the image one for everybody.
+    /// Marks the image as public.
     pub(crate) fn open_to_all(&self, image: &Digest) -> Result<(), StoreError> {
         remove(&self.logins(image))
     }
@@ -67,7 +67,7 @@ impl Store {
     }
 }
 
-/// What is kept of a login.
+/// The stored hash of a credential.
 fn mark(image: &Digest, host: &str, Credential { username, password }: &Credential) -> Digest {
     Digest::of(serde_json::json!([image, host, username, password]).to_string().as_bytes())
 }

@@ -1,7 +1,8 @@
-//! A layer is compared with what it was when it was unpacked, the first time that a process is to use it.
+//! Integrity checks of unpacked layers, on first use by each process.
 //!
-//! Its diff id is of an archive that is gone, so the folder has a sum of its own: of names, kinds, modes, owners, attributes and contents. That
-//! finds what a disk or a mistake has changed. Who can write the disk on purpose can write the sum too; against that, STATE is encrypted.
+//! The diff ID covers an archive that is not kept, so each layer directory has its own checksum of names, types, modes, owners, extended
+//! attributes and contents. It detects accidental corruption. An attacker with disk access could rewrite the checksum too; encrypting STATE
+//! prevents that.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,12 +19,12 @@ use sha2::{Digest as _, Sha256};
 use super::{ASIDE, Store, StoreError, read_record};
 use crate::reference::Digest;
 
-/// Longer lists and values do not exist on any file system (xattr(7)).
+/// The kernel's limit for an extended attribute's value and for the list of names (xattr(7)).
 pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// How a disk or its file system says that it is damaged. Anything else may pass, and costs nobody a layer.
+/// The errors that indicate corruption. Others may be transient and do not discard a layer.
 const DAMAGE: [Errno; 3] = [Errno::IO, Errno::UCLEAN, Errno::BADMSG];
 
-/// For each layer, whether this process has seen it whole. Who finds out holds the lock meanwhile, so that others wait and do not do the same.
+/// Whether this process has verified each layer. A layer's lock is held during verification, so that it runs only once.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedLayers(Mutex<BTreeMap<Digest, Arc<Mutex<bool>>>>);
 
@@ -33,14 +34,14 @@ impl VerifiedLayers {
         Arc::clone(all.entry(diff_id.clone()).or_default())
     }
 
-    /// Forgets all layers but these.
+    /// Keeps only the layers for which `stays` is true.
     pub(super) fn retain(&self, stays: impl Fn(&Digest) -> bool) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|layer, _| stays(layer));
     }
 }
 
 impl Store {
-    /// Gives an unpacked layer, already durable, its sum and its name. If the content has that name already, nothing is to be done. Blocks.
+    /// Checksums a synced, unpacked layer and renames it into place, unless it is already stored. Blocks.
     pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
         let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
         let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
@@ -49,12 +50,12 @@ impl Store {
         }
         let sum = sum(unpacked).map_err(StoreError::of("read", unpacked))?;
         self.put_record(&self.sum_file(diff_id), &sum)?;
-        fs::rename(unpacked, &path).map_err(StoreError::of("name the layer", &path))?;
+        fs::rename(unpacked, &path).map_err(StoreError::of("store the layer", &path))?;
         *is_whole = true;
         super::sync_folder(&self.root.join("layers"))
     }
 
-    /// Whether the layer is here, and as it was. One that is spoiled is not here any more afterwards. Blocks.
+    /// Whether the layer is stored and intact. A corrupt layer is removed. Blocks.
     pub(crate) fn has_whole(&self, diff_id: &Digest) -> Result<bool, StoreError> {
         let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
         let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
@@ -70,7 +71,8 @@ impl Store {
         let file = self.sum_file(diff_id);
         *is_whole = match found {
             Some(found) if file.exists() => read_record(&file) == Some(found),
-            // A version before has unpacked it: it is taken as it is, from now on. A full disk keeps no pod from starting for that.
+            // An older version unpacked the layer without a checksum, so record its current one. A full disk must not keep pods from
+            // starting.
             Some(found) => {
                 let _ = self.put_record(&file, &found);
                 true
@@ -78,13 +80,13 @@ impl Store {
             None => false,
         };
         if !*is_whole {
-            tracing::warn!(layer = %diff_id, "a layer is not what it was, and has to come again");
+            tracing::warn!(layer = %diff_id, "layer checksum mismatch; the layer must be pulled again");
             fs::rename(&path, self.temporary(ASIDE)).map_err(StoreError::of("delete", &path))?;
         }
         Ok(*is_whole)
     }
 
-    /// The same of all layers of an image.
+    /// Whether all these layers are stored and intact.
     pub(crate) fn has_all_whole(&self, diff_ids: &[Digest]) -> Result<bool, StoreError> {
         diff_ids.iter().try_fold(true, |all, diff_id| Ok(self.has_whole(diff_id)? && all))
     }
@@ -94,7 +96,7 @@ impl Store {
     }
 }
 
-/// Follows no link. Times are left out: folders that an archive does not list have those of the unpacking.
+/// Checksums a tree without following symlinks. Times are omitted, because unlisted directories get the time of unpacking.
 fn sum(root: &Path) -> io::Result<Digest> {
     let (mut hash, mut buffer) = (Sha256::new(), vec![0; ATTRIBUTE_BYTES_MAX]);
     let (mut waiting, mut linked) = (vec![PathBuf::new()], BTreeMap::new());
@@ -114,7 +116,7 @@ fn sum(root: &Path) -> io::Result<Digest> {
         } else if found.is_symlink() {
             add(&mut hash, fs::read_link(&path)?.as_os_str().as_bytes());
         } else if found.is_file() {
-            // A file is read once, whatever names it has: busybox has hundreds, and no limit counts the bytes of a link.
+            // Read a hard-linked file only once: busybox has hundreds of links, and links do not count towards any size limit.
             let contents = match linked.get(&found.ino()) {
                 Some(known) => *known,
                 None => contents(&path, found.len(), &mut buffer)?,
@@ -166,7 +168,7 @@ fn add_attributes(hash: &mut Sha256, path: &Path, buffer: &mut [u8]) -> io::Resu
     Ok(())
 }
 
-/// With its length, so that no two rows of fields are the same bytes.
+/// Hashes a length-prefixed field, so that field boundaries are unambiguous.
 fn add(hash: &mut Sha256, field: &[u8]) {
     hash.update((field.len() as u64).to_le_bytes());
     hash.update(field);
@@ -176,14 +178,14 @@ fn add(hash: &mut Sha256, field: &[u8]) {
 mod tests {
     use super::*;
 
-    /// By this thread.
+    /// The bytes that this thread has read.
     fn read_bytes() -> usize {
         let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
         counts.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
     }
 
     #[test]
-    fn a_file_with_many_names_is_read_once() {
+    fn hard_linked_file_is_read_once() {
         const FILE_BYTES: usize = 1 << 20;
         let layer = tempfile::tempdir().unwrap();
         let (program, applet) = (layer.path().join("busybox"), layer.path().join("7"));

@@ -1,4 +1,4 @@
-//! The way from a downloaded layer to its plain archive: decompression, counting, hashing.
+//! Layer stream processing: decompression, size limit and hashing.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -7,8 +7,8 @@ use sha2::{Digest as _, Sha256};
 use super::UnpackError;
 use crate::reference::Digest;
 
-/// A layer decompressed, as its first bytes say that it was compressed: what a registry says about the type is not needed. More than
-/// one gzip member or zstd frame is read to the end, as other runtimes do.
+/// Decompresses a layer by its magic number, ignoring the media type. Multiple gzip members or zstd frames are all read, as in other
+/// runtimes.
 pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>, UnpackError> {
     let mut layer = BufReader::with_capacity(128 << 10, layer);
     let start = layer.fill_buf().map_err(UnpackError::Read)?;
@@ -18,7 +18,7 @@ pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             let mut decoder =
                 zstd::stream::read::Decoder::with_buffer(layer).map_err(UnpackError::Read)?;
-            // A frame may ask for a window as large as it likes; 128 MiB is what zstd's own tool allows.
+            // Limit the window size that a frame may request to 128 MiB, as the zstd CLI does.
             decoder.window_log_max(27).map_err(UnpackError::Read)?;
             Ok(Box::new(decoder))
         }
@@ -28,7 +28,7 @@ pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>
     }
 }
 
-/// Counts and hashes what is read, and ends with an error where more than allowed comes.
+/// A reader that counts and hashes its data, and fails beyond a size limit.
 pub(super) struct HashingReader<R> {
     inner: R,
     hash: Sha256,
@@ -42,12 +42,12 @@ impl<R: Read> HashingReader<R> {
         Self { inner, hash: Sha256::new(), bytes: 0, allowed, exhausted: false }
     }
 
-    /// Whether more came than was allowed.
+    /// Whether the limit was exceeded.
     pub(super) fn is_exhausted(&self) -> bool {
         self.exhausted
     }
 
-    /// Reads what an archive has behind its end, and gives digest and length of everything.
+    /// Reads any trailing data, and returns the digest and length of the whole stream.
     pub(super) fn finish(mut self) -> io::Result<(Digest, u64)> {
         io::copy(&mut self, &mut io::sink())?;
         Ok((Digest::from_bytes(&self.hash.finalize()), self.bytes))
@@ -67,7 +67,7 @@ impl<R: Read> Read for HashingReader<R> {
     }
 }
 
-/// What a failed read of the archive means.
+/// Classifies a read error.
 pub(super) fn read_error(error: io::Error, allowed: u64) -> UnpackError {
     match error.kind() {
         io::ErrorKind::Other if error.to_string().contains("more bytes than allowed") => {

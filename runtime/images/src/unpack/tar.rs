@@ -24,7 +24,6 @@ const NAME_BYTES_MAX: u64 = 8 << 10;
 /// pax records of one entry: a long path, a long link, and extended attributes of at most 64 KiB each.
 const PAX_BYTES_MAX: u64 = 1 << 20;
 
-/// What an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     File,
@@ -35,7 +34,7 @@ pub(super) enum Kind {
     Device,
 }
 
-/// One entry, its content not included.
+/// The metadata of a tar entry.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) path: Vec<u8>,
@@ -52,12 +51,12 @@ pub(super) struct Entry {
 /// A tar archive being read.
 pub(super) struct Archive<R> {
     inner: R,
-    /// Content of the current entry not read yet, and the padding behind it.
+    /// The unread content and padding of the current entry.
     content: u64,
     padding: u64,
 }
 
-/// What pax records and GNU's long names override in the header that follows them.
+/// The fields that pax records and GNU long names override in the next header.
 #[derive(Default)]
 struct Overrides {
     path: Option<Vec<u8>>,
@@ -83,7 +82,7 @@ impl<R: Read> Archive<R> {
         self.inner
     }
 
-    /// The next entry; `None` at the end. The content of the one before is read or skipped first.
+    /// The next entry, or `None` at the end. The previous entry's content must have been read or skipped.
     pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, UnpackError> {
         let mut overrides = Overrides::default();
         loop {
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn pax_records_may_hold_newlines_and_lie_about_their_length() {
+    fn pax_records_allow_newlines_and_reject_bad_lengths() {
         let mut overrides = Overrides::default();
         overrides.read(b"30 SCHILY.xattr.user.a=x\ny\n=z\n").unwrap();
         assert_eq!(overrides.xattrs, [(b"user.a".to_vec(), b"x\ny\n=z".to_vec())]);

@@ -1,4 +1,4 @@
-//! Honest layers come out as archived; hostile ones do not come out at all.
+//! Tests of layer unpacking with valid and malicious archives.
 
 use std::fs;
 use std::io::Write as _;
@@ -19,7 +19,7 @@ const LIMITS: Limits = Limits {
     layer_entries: 1_000,
 };
 
-/// A layer being written. Names are put into headers as they are, which no honest tool would do.
+/// A layer builder that writes names into headers without validation.
 pub(crate) struct Layer(Builder<Vec<u8>>);
 
 impl Layer {
@@ -86,7 +86,7 @@ pub(crate) fn pax_record(key: &str, value: &[u8]) -> Vec<u8> {
     record
 }
 
-/// A folder for the layer, with a neighbour that nothing may touch.
+/// A layer directory beside a directory that must stay unchanged.
 struct Sandbox(tempfile::TempDir);
 
 impl Sandbox {
@@ -125,7 +125,7 @@ pub(crate) fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn everything_about_a_file_is_kept() {
+fn file_metadata_is_preserved() {
     let capability =
         b"\x01\x00\x00\x02\x00\x04\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
     let mut records = pax_record("SCHILY.xattr.user.note", b"two\nlines");
@@ -191,7 +191,7 @@ fn later_entry_replaces_an_earlier_one_of_any_kind() {
 }
 
 #[test]
-fn every_way_out_is_refused_by_name() {
+fn escaping_entries_are_rejected_by_name() {
     let escapes: Vec<(&str, Layer)> = vec![
         ("climbing path", Layer::new().file("../outside/x", "")),
         ("hidden climb", Layer::new().file("a/../../outside/x", "")),
@@ -244,7 +244,7 @@ fn symlinks_resolve_inside_the_layer() {
 }
 
 #[test]
-fn absolute_names_mean_the_layers_root() {
+fn absolute_paths_resolve_from_the_layer_root() {
     // As `ko` writes them.
     let layer = Layer::new()
         .folder("/outside/")
@@ -255,13 +255,13 @@ fn absolute_names_mean_the_layers_root() {
     sandbox.unpack(&layer.bytes()).unwrap();
     let folder = sandbox.layer().join("outside");
     assert_eq!(fs::read_to_string(folder.join("again")).unwrap(), "content");
-    // What is not in the layer cannot be linked to, whatever the machine has there.
+    // A hard link cannot target a file of the host.
     let outside = Layer::new().link(EntryType::Link, "x", "/etc/passwd");
     assert!(Sandbox::new().unpack(&outside.bytes()).is_err());
 }
 
 #[test]
-fn file_takes_a_links_place_instead_of_following_it() {
+fn file_replaces_a_symlink_without_following_it() {
     let sandbox = Sandbox::new();
     sandbox
         .unpack(&Layer::new().symlink("x", "../outside/secret").file("x", "own").bytes())
@@ -308,7 +308,7 @@ fn all_compressions_give_the_same_layer() {
 }
 
 #[test]
-fn bombs_are_stopped_early() {
+fn decompression_bombs_are_stopped_early() {
     let zeros = vec![0; 2 << 20];
     let bomb = Layer::new().entry(EntryType::Regular, "zeros", "", &zeros, |_| {}).bytes();
     for packed in [gzip(&bomb), zstd::encode_all(&bomb[..], 3).unwrap()] {
@@ -318,7 +318,7 @@ fn bombs_are_stopped_early() {
             "{error}"
         );
     }
-    // The same behind the archive's end, where nothing is unpacked but much is hashed.
+    // A bomb after the end of the archive, which is hashed but not unpacked.
     let trailing = [Layer::new().file("x", "").bytes(), zeros].concat();
     assert!(matches!(Sandbox::new().unpack(&gzip(&trailing)), Err(UnpackError::TooLarge(_))));
     let mut many = Layer::new();
@@ -391,7 +391,7 @@ fn hostile_name() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Whatever a layer does, the neighbour is as it was (`Sandbox::unpack` looks) and nothing panics.
+    /// No layer causes a panic or changes the sibling directory, which `Sandbox::unpack` checks.
     #[test]
     fn no_sequence_of_entries_leaves_the_layer(entries in prop::collection::vec((0u8..6, hostile_name(), hostile_name()), 1..12)) {
         let mut layer = Layer::new();

@@ -1,4 +1,4 @@
-//! Debian's docker-registry with certificates from openssl, and an image that umoci made and skopeo pushed.
+//! Tests against Debian's docker-registry, with OpenSSL certificates and an image built by umoci and pushed by skopeo.
 
 use std::fs;
 use std::net::TcpListener;
@@ -27,7 +27,7 @@ fn run(folder: &Path, command: &str) {
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// An image with one file owned by somebody, in the OCI layout `layout`.
+/// Builds an image with one file of a specific owner, in the OCI layout `layout`.
 fn make_image(folder: &Path) {
     run(folder, "umoci init --layout layout");
     run(folder, "umoci new --image layout:app");
@@ -89,7 +89,7 @@ fn wait_for_port(port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn debians_registry_serves_what_umoci_made() {
+async fn umoci_image_pulls_from_docker_registry() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Some(self_signed(folder.path()));
     let (registry, host) = start_registry(folder.path());

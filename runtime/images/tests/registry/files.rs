@@ -1,4 +1,4 @@
-//! Files that are no container's image.
+//! Tests of single-file downloads.
 
 use futures::TryStreamExt as _;
 use podium_images::{ArtifactSource, Digest, PullError};
@@ -6,7 +6,7 @@ use podium_images::{ArtifactSource, Digest, PullError};
 use super::server::TestRegistry;
 use super::{Machine, noise};
 
-/// The whole file, and how long it was said to be.
+/// Returns the file's contents and its reported length.
 async fn fetch(
     machine: &Machine,
     place: &ArtifactSource,
@@ -20,7 +20,7 @@ async fn fetch(
 }
 
 #[tokio::test]
-async fn file_is_whole_although_its_download_breaks() {
+async fn interrupted_file_download_resumes() {
     let registry = TestRegistry::start().await;
     let (machine, content) = (Machine::of(&registry), noise(300_000));
     let digest = Digest::of(&content);
@@ -38,7 +38,7 @@ async fn file_is_whole_although_its_download_breaks() {
 }
 
 #[tokio::test]
-async fn file_of_a_web_server_is_trusted_as_the_mirror_there() {
+async fn file_url_uses_the_matching_mirrors_tls_settings() {
     let registry = TestRegistry::start().await;
     let (machine, content) = (Machine::of(&registry), noise(5_000));
     registry.put("/files/podium.efi", content.clone());

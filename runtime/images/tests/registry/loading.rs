@@ -1,4 +1,4 @@
-//! Images that come in archives: those of skopeo, and made-up ones that are wrong.
+//! Tests of image import, with skopeo's archives and invalid ones.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ const NAME: &str = "k8s.gcr.io/redis:e2e";
 /// Files by name.
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// However full the disk of who runs the test is.
+/// Makes the test independent of the host's free space.
 fn roomy(config: &mut Config) {
     config.limits.free_percent = 0;
 }
@@ -73,7 +73,7 @@ fn loaded(machine: &Machine) -> Vec<String> {
 #[tokio::test]
 async fn archives_of_skopeo_are_loaded_under_their_own_names() {
     let (base, top) = (archive(&[("bin/tool", &noise(50_000))]), archive(&[("etc/word", b"top")]));
-    // The same layer twice, as images have it.
+    // A duplicate layer, as real images have.
     let image = TestImage { config: json!({"Cmd": ["tool"]}), ..TestImage::default() }
         .with_layer(&base, gzip(&base))
         .with_layer(&top, gzip(&top))
@@ -105,7 +105,7 @@ async fn archives_of_skopeo_are_loaded_under_their_own_names() {
 }
 
 #[tokio::test]
-async fn an_archive_gets_no_image_past_the_rule_for_signatures() {
+async fn load_enforces_the_signature_policy() {
     let (mut machine, archive) = (offline(), tar(&layout(&redis(), NAME, "amd64")));
     load(&machine, &archive, None).await.unwrap();
     let (images, keys) = ("k8s.gcr.io".to_owned(), vec![vec![0; 91]]);
@@ -118,7 +118,7 @@ async fn an_archive_gets_no_image_past_the_rule_for_signatures() {
 }
 
 #[tokio::test]
-async fn loaded_image_outlives_a_full_disk_and_a_restart_until_it_is_let_go() {
+async fn loaded_image_is_pinned_until_unloaded() {
     let (mut machine, name) = (offline(), NAME.parse().unwrap());
     load(&machine, &tar(&layout(&redis(), NAME, "amd64")), None).await.unwrap();
     machine.reopen();
@@ -136,7 +136,7 @@ async fn loaded_image_outlives_a_full_disk_and_a_restart_until_it_is_let_go() {
 }
 
 #[tokio::test]
-async fn pull_leaves_an_image_loaded_unless_its_name_means_another_now() {
+async fn pull_keeps_the_pin_unless_the_tag_has_moved() {
     let registry = TestRegistry::start().await;
     let machine = Machine::with(roomy, mirror(&registry));
     registry.publish("redis", "e2e", &redis());
@@ -149,7 +149,7 @@ async fn pull_leaves_an_image_loaded_unless_its_name_means_another_now() {
 }
 
 #[tokio::test]
-async fn image_without_a_name_is_given_one() {
+async fn unnamed_image_needs_an_explicit_name() {
     let (machine, file) = (offline(), tar(&layout(&redis(), "latest", "amd64")));
     let refused = load(&machine, &file, None).await.unwrap_err().to_string();
     assert!(refused.contains("has a name"), "{refused}");
@@ -160,7 +160,7 @@ async fn image_without_a_name_is_given_one() {
 }
 
 #[tokio::test]
-async fn archive_that_is_wrong_is_refused_with_the_reason_and_names_nothing() {
+async fn invalid_archive_is_rejected_and_adds_no_names() {
     let good = layout(&redis(), NAME, "amd64");
     let with = |name: &str, content: Option<&[u8]>| {
         let mut files = good.clone();
@@ -186,7 +186,7 @@ async fn archive_that_is_wrong_is_refused_with_the_reason_and_names_nothing() {
         (with("index.json", None), "lists no image"),
         (with("index.json", Some(&vec![b' '; 5 << 20])), "has more than"),
         (gzip(&tar(&good)), "is compressed"),
-        (noise(2000), "no tar archive"),
+        (noise(2000), "not a tar archive"),
     ] {
         let machine = offline();
         let refused = load(&machine, &file, None).await.unwrap_err().to_string();
@@ -198,7 +198,7 @@ async fn archive_that_is_wrong_is_refused_with_the_reason_and_names_nothing() {
 }
 
 #[tokio::test]
-async fn archive_of_another_length_or_too_large_for_the_disk_is_refused() {
+async fn archive_with_wrong_or_excessive_length_is_rejected() {
     let machine = offline();
     for (bytes, reason) in [(3, "more than 3"), (5, "1 bytes are missing"), (1 << 60, "to spare")] {
         let offer = ArchiveUpload { bytes, name: None, platform: amd64() };

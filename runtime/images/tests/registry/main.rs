@@ -1,4 +1,4 @@
-//! Pulling from real TLS registries: one in this process that misbehaves on command, and Debian's docker-registry filled by skopeo.
+//! Pull tests against TLS registries: an in-process one with fault injection, and Debian's docker-registry.
 
 mod debian;
 mod endpoints;
@@ -51,7 +51,7 @@ impl Machine {
         Self::with(|_| {}, mirror(registry))
     }
 
-    /// As after a restart.
+    /// Reopens the store, as after a restart.
     fn reopen(&mut self) {
         self.images = Images::open(self.folder.path().join("images"), self.config.clone()).unwrap();
     }
@@ -132,7 +132,7 @@ async fn image_comes_through_the_mirror_and_is_kept() {
     assert_eq!(names(machine.path("ingest")), Vec::<String>::new());
     registry.requests();
 
-    // Pulled again, only the tag is asked for.
+    // A second pull only resolves the tag.
     assert_eq!(machine.pull("k8s.gcr.io/redis:e2e").await.unwrap(), image);
     assert_eq!(registry.requests(), ["HEAD /v2/redis/manifests/e2e"]);
 
@@ -147,7 +147,7 @@ async fn image_comes_through_the_mirror_and_is_kept() {
 }
 
 #[tokio::test]
-async fn index_leads_to_this_machines_platform() {
+async fn index_resolves_to_the_host_platform() {
     let registry = TestRegistry::start().await;
     let manifest = registry.publish("redis", "amd", &redis());
     let index = |architecture: &str| {
@@ -167,7 +167,7 @@ async fn index_leads_to_this_machines_platform() {
 }
 
 #[tokio::test]
-async fn certificate_of_another_authority_is_refused_with_the_reason() {
+async fn certificate_of_an_unknown_ca_is_rejected() {
     let registry = TestRegistry::start().await;
     let other = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
@@ -182,7 +182,7 @@ async fn certificate_of_another_authority_is_refused_with_the_reason() {
         "{error}"
     );
     assert_eq!(registry.requests(), Vec::<String>::new());
-    // No authority of its own, and none on the machine: nobody is trusted.
+    // Neither the mirror nor the machine has a matching CA.
     let machine = Machine::with(|_| {}, Mirror { ca: None, ..mirror(&registry) });
     assert!(
         refused(machine.pull("k8s.gcr.io/redis:e2e").await).contains("signed by unknown authority")
@@ -193,7 +193,7 @@ async fn certificate_of_another_authority_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn missing_image_is_told_as_the_registry_tells_it() {
+async fn missing_image_reports_the_registry_error() {
     let registry = TestRegistry::start().await;
     let machine = Machine::of(&registry);
     let error = refused(machine.pull("k8s.gcr.io/redis:nope").await);
@@ -202,7 +202,7 @@ async fn missing_image_is_told_as_the_registry_tells_it() {
 }
 
 #[tokio::test]
-async fn basic_and_token_authentication_let_in_who_has_the_password() {
+async fn basic_and_token_authentication_check_the_password() {
     let registry = TestRegistry::start().await;
     registry.publish("team/redis", "1", &redis());
     let with = |password: Option<&str>| Mirror {
@@ -239,7 +239,7 @@ async fn pods_own_credential_goes_to_the_registry_itself() {
 }
 
 #[tokio::test]
-async fn corrupted_content_is_refused_naming_both_digests() {
+async fn digest_mismatch_reports_both_digests() {
     let registry = TestRegistry::start().await;
     let image = redis();
     let manifest = registry.publish("redis", "e2e", &image);
@@ -259,7 +259,7 @@ async fn corrupted_content_is_refused_naming_both_digests() {
     );
     assert_eq!(machine.images.get(&"k8s.gcr.io/redis:e2e".parse().unwrap()), None);
 
-    // Nothing of it stands in the way once the registry is well again.
+    // The failed pull does not block a later one.
     registry.put(&path, image.layers[0].clone());
     machine.pull("k8s.gcr.io/redis:e2e").await.unwrap();
 
@@ -273,7 +273,7 @@ async fn corrupted_content_is_refused_naming_both_digests() {
 }
 
 #[tokio::test]
-async fn layer_that_unpacks_to_something_else_is_refused() {
+async fn diff_id_mismatch_is_rejected() {
     let registry = TestRegistry::start().await;
     let mut image = redis();
     image.diff_ids[1] = Digest::of(b"something else").to_string();
@@ -315,7 +315,7 @@ async fn hostile_layer_fails_the_pull_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn broken_download_goes_on_where_it_broke_off() {
+async fn interrupted_download_resumes() {
     for whole_only in [false, true] {
         let registry = TestRegistry::start().await;
         registry.publish("redis", "e2e", &redis());
@@ -332,14 +332,14 @@ async fn broken_download_goes_on_where_it_broke_off() {
 }
 
 #[tokio::test]
-async fn download_is_taken_up_again_after_a_restart() {
+async fn download_resumes_after_a_restart() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     registry.change(|behaviour| behaviour.break_off = 100);
     let mut machine = Machine::of(&registry);
     let error = refused(machine.pull("k8s.gcr.io/redis:e2e").await);
     assert!(error.contains(&registry.url()), "{error}");
-    // What a crash may have left besides.
+    // Other leftovers of a crash.
     fs::create_dir_all(machine.path("ingest/7.layer/half")).unwrap();
     fs::write(machine.path("ingest/8.new"), "half").unwrap();
     machine.reopen();
@@ -372,7 +372,7 @@ async fn dead_registry_is_named_with_the_reason() {
 }
 
 #[tokio::test]
-async fn two_pulls_of_shared_layers_at_once_get_each_layer_once() {
+async fn concurrent_pulls_download_shared_layers_once() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     registry.publish("other/redis", "e2e", &redis());
@@ -397,7 +397,7 @@ async fn image_may_have_the_same_layer_twice() {
 }
 
 #[tokio::test]
-async fn folder_that_a_layer_leaves_out_is_as_below() {
+async fn unlisted_directory_inherits_from_the_lower_layer() {
     let registry = TestRegistry::start().await;
     let mut below = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
@@ -452,7 +452,7 @@ async fn collection_keeps_what_is_in_use_and_layers_it_shares() {
 }
 
 #[tokio::test]
-async fn collection_takes_nothing_from_running_pulls_and_all_that_broken_ones_leave() {
+async fn gc_spares_running_pulls_and_cleans_up_failed_ones() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     registry.change(|behaviour| behaviour.break_off = 100);
@@ -487,7 +487,7 @@ async fn collection_takes_nothing_from_running_pulls_and_all_that_broken_ones_le
 }
 
 #[tokio::test]
-async fn full_disk_costs_the_image_that_nobody_uses_and_a_shortage_is_told() {
+async fn full_disk_deletes_unused_images_and_reports_a_shortage() {
     let registry = TestRegistry::start().await;
     for name in ["used", "old", "pinned"] {
         let layer = archive(&[(name, &noise(100_000))]);
@@ -516,7 +516,7 @@ async fn full_disk_costs_the_image_that_nobody_uses_and_a_shortage_is_told() {
 }
 
 #[tokio::test]
-async fn moved_tag_leaves_the_old_image_for_who_runs_it() {
+async fn moved_tag_keeps_the_old_image() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     let machine = Machine::of(&registry);

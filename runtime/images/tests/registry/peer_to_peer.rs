@@ -1,4 +1,4 @@
-//! Layers that come from other machines.
+//! Tests of peer-to-peer layer downloads.
 
 use futures::future::BoxFuture;
 use podium_images::LayerPeer;
@@ -6,7 +6,7 @@ use tokio::io::AsyncRead;
 
 use super::*;
 
-/// Without images, it sends nonsense without end.
+/// A peer. Without an image store it sends endless garbage.
 struct FakePeer(Option<Images>);
 
 impl LayerPeer for FakePeer {
@@ -25,7 +25,7 @@ impl LayerPeer for FakePeer {
 }
 
 #[tokio::test]
-async fn the_registry_gives_only_the_layers_that_no_neighbour_gives_right() {
+async fn registry_serves_only_layers_that_peers_fail_to_deliver() {
     let (registry, image) = (TestRegistry::start().await, redis());
     registry.publish("redis", "e2e", &image);
     let (name, layer) = ("k8s.gcr.io/redis:e2e", Digest::of(&image.layers[0]));

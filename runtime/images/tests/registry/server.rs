@@ -1,4 +1,4 @@
-//! A registry over TLS in this process: content by path, and whatever misbehaviour a test asks for.
+//! An in-process TLS registry with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -23,10 +23,9 @@ use tokio_rustls::TlsAcceptor;
 
 type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// The registry.
 pub(crate) struct TestRegistry {
     pub(crate) address: SocketAddr,
-    /// The authority that its certificate is from.
+    /// The CA of the registry's certificate.
     pub(crate) ca: String,
     pub(crate) state: Arc<State>,
 }
@@ -40,18 +39,18 @@ pub(crate) struct State {
     pub(crate) behaviour: Mutex<Behaviour>,
 }
 
-/// How it misbehaves, or whom it lets in.
+/// Fault and authentication settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Behaviour {
     /// `name:password`
     pub(crate) basic: Option<String>,
-    /// Hands tokens out to these, and lets in only who has one. Empty for anonymous tokens.
+    /// Requires a token, and issues it for these credentials. Empty for anonymous tokens.
     pub(crate) token_for: Option<String>,
-    /// Breaks so many blob downloads off in the middle.
+    /// The number of blob downloads to interrupt halfway.
     pub(crate) break_off: u32,
-    /// Ignores that only a part was asked for.
+    /// Ignores range requests.
     pub(crate) whole_only: bool,
-    /// Answers so many requests with 503.
+    /// The number of requests to answer with 503.
     pub(crate) busy: u32,
     /// Answers everything with this status.
     pub(crate) always: Option<u16>,
@@ -67,11 +66,10 @@ pub(crate) struct Behaviour {
     pub(crate) query: Option<&'static str>,
 }
 
-/// An image that a test makes up.
 #[derive(Clone, Default)]
 pub(crate) struct TestImage {
     pub(crate) layers: Vec<Vec<u8>>,
-    /// Digests of the plain archives; what the configuration says about them.
+    /// The diff IDs in the image configuration.
     pub(crate) diff_ids: Vec<String>,
     pub(crate) config: serde_json::Value,
 }
@@ -88,7 +86,7 @@ impl TestRegistry {
     pub(crate) async fn start() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let mut authority = CertificateParams::default();
-        // Authorities of one name would differ in their keys only, which a verifier tells as a bad signature.
+        // With equal CA names, a verifier would report a bad signature instead of an unknown issuer.
         authority.distinguished_name.push(
             rcgen::DnType::CommonName,
             format!("authority {}", COUNT.fetch_add(1, Ordering::Relaxed)),
@@ -133,7 +131,7 @@ impl TestRegistry {
         change(&mut self.state.behaviour.lock().unwrap());
     }
 
-    /// Paths asked for since the last call.
+    /// The paths requested since the last call.
     pub(crate) fn requests(&self) -> Vec<String> {
         std::mem::take(&mut *self.state.requests.lock().unwrap())
     }
@@ -303,7 +301,7 @@ fn broken(content: Vec<u8>, status: u16) -> Response<Body> {
     let half = Bytes::from(content).slice(..length / 2);
     let pieces = futures::stream::once(async move { Ok(Frame::data(half)) }).chain(
         futures::stream::once(async {
-            // Lets the server send the first half before it hears of the end.
+            // Lets the server send the first half before the error.
             tokio::task::yield_now().await;
             Err(std::io::Error::other("broken on purpose"))
         }),

@@ -1,4 +1,4 @@
-//! Which image that is here, or could come, a pod may use: by its signature, its logins, and the state of its layers.
+//! Tests of image access: signatures, pull credentials and layer integrity.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,7 @@ fn asking_for(key: &KeyPair, registry: &TestRegistry) -> Machine {
     Machine::with(|config| config.signatures = rule(key), mirror(registry))
 }
 
-/// A manifest whose only layer this is.
+/// A manifest with `content` as its only layer.
 fn holding(registry: &TestRegistry, content: &str, mut layer: Value) -> Vec<u8> {
     let digest = Digest::of(content.as_bytes());
     registry.put(&format!("/v2/redis/blobs/{digest}"), content.into());
@@ -30,7 +30,7 @@ fn holding(registry: &TestRegistry, content: &str, mut layer: Value) -> Vec<u8> 
     json!({"schemaVersion": 2, "layers": [layer]}).to_string().into()
 }
 
-/// Puts a signature of the image `of` where that of `at` belongs.
+/// Publishes a signature of the image `of` under the signature tag of `at`.
 fn sign(registry: &TestRegistry, key: &KeyPair, of: &Digest, at: &Digest) {
     let critical = json!({"image": {"docker-manifest-digest": of}, "type": "cosign container image signature"});
     let payload = json!({"critical": critical, "optional": null}).to_string();
@@ -40,7 +40,7 @@ fn sign(registry: &TestRegistry, key: &KeyPair, of: &Digest, at: &Digest) {
     registry.put(&format!("/v2/redis/manifests/sha256-{}.sig", at.hex()), manifest);
 }
 
-/// An index of one bundle that says this of the image.
+/// An index with one bundle that attests `predicate` for the image.
 fn bundle(registry: &TestRegistry, key: &KeyPair, image: &Digest, predicate: &str) -> Vec<u8> {
     let subject = json!([{"digest": {"sha256": image.hex()}}]);
     let payload = json!({"subject": subject, "predicateType": predicate}).to_string();
@@ -59,7 +59,7 @@ async fn is_usable(machine: &Machine, name: &str, logins: &[Credential]) -> bool
 }
 
 #[tokio::test]
-async fn an_image_comes_only_with_a_signature_of_itself_by_a_key_of_the_config() {
+async fn pull_requires_a_matching_signature_by_a_configured_key() {
     let (registry, key) = (TestRegistry::start().await, KeyPair::generate().unwrap());
     let image = Digest::of(&registry.publish("redis", "e2e", &redis()));
     let machine = asking_for(&key, &registry);
@@ -77,7 +77,7 @@ async fn an_image_comes_only_with_a_signature_of_itself_by_a_key_of_the_config()
 }
 
 #[tokio::test]
-async fn a_bundle_that_signs_counts_wherever_it_is_listed_and_an_attestation_does_not() {
+async fn signature_bundle_is_accepted_and_attestation_is_not() {
     for place in ["referrers/sha256:", "manifests/sha256-"] {
         let (registry, key) = (TestRegistry::start().await, KeyPair::generate().unwrap());
         let image = Digest::of(&registry.publish("redis", "e2e", &redis()));
@@ -91,7 +91,7 @@ async fn a_bundle_that_signs_counts_wherever_it_is_listed_and_an_attestation_doe
 }
 
 #[tokio::test]
-async fn an_image_that_is_here_needs_its_signature_too() {
+async fn stored_image_also_requires_a_signature() {
     let (registry, key) = (TestRegistry::start().await, KeyPair::generate().unwrap());
     let image = Digest::of(&registry.publish("redis", "e2e", &redis()));
     let mut machine = Machine::of(&registry);
@@ -112,7 +112,7 @@ async fn an_image_that_is_here_needs_its_signature_too() {
 }
 
 #[tokio::test]
-async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to() {
+async fn stored_private_image_requires_valid_credentials() {
     let (private, own) = (TestRegistry::start().await, TestRegistry::start().await);
     let image = Digest::of(&private.publish("redis", "e2e", &redis()));
     let machine = Machine::with(|it| it.certificates = private.ca.clone() + &own.ca, mirror(&own));
@@ -126,7 +126,7 @@ async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to
     pull(&first).await.unwrap();
     assert!(is_usable(&machine, &name, &first).await);
 
-    // By its digest, and by an index of one's own registry that names it.
+    // Try by digest, and through an index in the attacker's registry.
     let entry = json!({"digest": image, "platform": {"os": "linux", "architecture": "amd64"}});
     let index = json!({"schemaVersion": 2, "manifests": [entry]});
     own.put("/v2/thief/manifests/index", index.to_string().into());
@@ -152,7 +152,7 @@ async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to
 }
 
 #[tokio::test]
-async fn a_spoiled_layer_is_found_after_a_start_and_pulled_again() {
+async fn corrupt_layer_is_detected_and_pulled_again() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     let mut machine = Machine::of(&registry);
@@ -168,7 +168,7 @@ async fn a_spoiled_layer_is_found_after_a_start_and_pulled_again() {
         assert!(is_usable(&machine, NAME, &[]).await);
         spoil(&program).unwrap();
         machine.reopen();
-        // A pod that always pulls does not look first.
+        // With `imagePullPolicy: Always`, the stored image is not checked first.
         assert!(number == 0 || !is_usable(&machine, NAME, &[]).await);
         registry.requests();
         machine.pull(NAME).await.unwrap();
@@ -179,7 +179,7 @@ async fn a_spoiled_layer_is_found_after_a_start_and_pulled_again() {
             "tag, manifest, configuration, and that layer alone"
         );
     }
-    // As a version before has left it.
+    // A store written by an older version has no checksums.
     fs::remove_dir_all(machine.path("sums")).unwrap();
     machine.reopen();
     assert!(is_usable(&machine, NAME, &[]).await);

@@ -72,7 +72,7 @@ fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Res
         fs::create_dir_all(directory).map_err(failed("create", directory))?;
     }
     if let owner @ Some(_) = pod.config.first_host_id {
-        // It shows as the container's `/`.
+        // The upper directory is the container's `/`.
         let upper = Path::new(&config.upper_dir);
         std::os::unix::fs::chown(upper, owner, owner)
             .map_err(failed("change the owner of", upper))?;

@@ -1,4 +1,4 @@
-//! The form of one log entry.
+//! Encoding of CRI log entries.
 
 use podium_shim_protocol::WallTime;
 
@@ -7,7 +7,7 @@ use crate::time::append_rfc3339;
 /// A longer line is written in pieces of this size, as log collectors expect of CRI runtimes.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Where a container wrote.
+/// A container's output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stream {
     /// Standard output, or its terminal.
@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn log_gives_back_every_byte_in_whatever_pieces_it_came(pieces in pieces()) {
+        fn entries_reproduce_output_for_any_chunking(pieces in pieces()) {
             let mut log = Vec::new();
             for piece in &pieces {
                 append(&mut log, Stream::Stdout, piece, WallTime { seconds: 1, nanoseconds: 2 });

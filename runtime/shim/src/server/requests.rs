@@ -1,4 +1,4 @@
-//! What each request does.
+//! Request handlers of the shim.
 
 use podium_shim_protocol::{
     ContainerConfig, Event, ExecConfig, Failure, FailureKind, Reply, Request, TerminalSize,
@@ -13,7 +13,7 @@ use crate::pause_process::Namespace;
 use crate::{create, exec, failure, terminal, time};
 
 impl Server {
-    /// Answers a request. False if the client is to be forgotten.
+    /// Handles a request. Returns false if the client must be disconnected.
     pub(super) fn answer(&mut self, number: u64, request: Request) -> bool {
         let result = match request {
             Request::Status => Ok(Reply::Status(self.status())),
@@ -61,7 +61,7 @@ impl Server {
         let processes = self.processes_for(&config)?;
         let created = create::create(&self.pod, &config, processes.as_ref(), &mut self.leftovers)?;
         let pid = created.pid;
-        // A leftover of the same name is this container's group now.
+        // A leftover cgroup of the same name now belongs to this container.
         self.leftovers.retain(|group| group.path() != created.group.path());
         let path = std::path::Path::new(&self.pod.config.log_dir).join(&config.log_path);
         let log = Log::open(path, self.pod.config.log_limits);
@@ -73,7 +73,7 @@ impl Server {
         let status = container.status();
         self.containers.push(container);
         if let Err(error) = watched {
-            // Without its streams it must not run. Its end is noticed like any other.
+            // The container must not run without its streams. Its exit is handled as usual.
             if let Some(container) = self.containers.last() {
                 let _ = container.group.kill();
             }
@@ -83,7 +83,7 @@ impl Server {
         Ok(Reply::Created { pid })
     }
 
-    /// The process namespace that a new container joins, if any.
+    /// The PID namespace that a new container joins, if any.
     fn processes_for(&mut self, config: &ContainerConfig) -> Result<Option<Namespace>, Failure> {
         let pid = match (&self.pod.founder, &config.pid_namespace_of) {
             (Some(founder), _) => founder.pid,
@@ -135,7 +135,7 @@ impl Server {
         Ok(Reply::Done)
     }
 
-    /// Answers by itself, since the reply may carry a terminal.
+    /// Handles exec and sends the reply itself, because the reply may carry a terminal.
     fn exec(&mut self, number: u64, config: &ExecConfig) -> bool {
         let Some(client) = self.clients.get_mut(&number) else { return false };
         let stdio = client.take_fds();

@@ -1,4 +1,4 @@
-//! Containers' standard streams: read and logged, copied to whoever is attached, fed from them.
+//! Container standard streams: logging, and copying to and from attached clients.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -39,7 +39,7 @@ impl Server {
         self.containers.iter().position(|container| container.number == number)
     }
 
-    /// A container wrote.
+    /// Handles container output.
     pub(super) fn pump(&mut self, number: u64, stream: Stream) {
         let Some(index) = self.index(number) else { return };
         if !self.containers[index].pump(stream, &mut self.buffer, time::now()) {
@@ -48,7 +48,7 @@ impl Server {
         self.pace(index);
     }
 
-    /// A client that was late takes more.
+    /// Handles a slow client's pipe becoming writable.
     pub(super) fn catch_up(&mut self, client: u64) {
         let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
         else {
@@ -60,7 +60,7 @@ impl Server {
         self.pace(index);
     }
 
-    /// Reads no faster from a container than those take it who are attached: what they get is whole.
+    /// Applies backpressure: pauses reading while an attached client is behind, so that it loses no output.
     fn pace(&mut self, index: usize) {
         let container = &mut self.containers[index];
         let mut waits = false;
@@ -69,7 +69,7 @@ impl Server {
         }
         if waits != container.waits {
             container.waits = waits;
-            // The end of a stream is told all the same.
+            // epoll still reports a hangup.
             let flags = if waits { EventFlags::empty() } else { EventFlags::IN };
             for output in &container.outputs {
                 self.poll.change(&output.fd, output.number, flags);
@@ -77,7 +77,7 @@ impl Server {
         }
     }
 
-    /// Reads everything that a stream holds, when nobody is left to write more.
+    /// Reads the rest of a stream after its writers have exited.
     pub(super) fn drain(&mut self, number: u64, stream: Stream) {
         let Some(index) = self.index(number) else { return };
         while self.containers[index].has_output(stream)
@@ -97,7 +97,7 @@ impl Server {
         }
     }
 
-    /// A container has ended: closes its input and lets attached clients go.
+    /// Closes an exited container's input and disconnects its attached clients.
     pub(super) fn close_streams(&mut self, number: u64) {
         let Some(index) = self.index(number) else { return };
         self.close_input(index);
@@ -139,7 +139,7 @@ impl Server {
         }
         let mut watched = None;
         if wants_input {
-            // Refused by epoll for regular files and /dev/null: they have nothing to wait for, and nothing is read from them.
+            // epoll rejects regular files and /dev/null, so no input is read from them.
             watched = self
                 .poll
                 .add(&stdin, Source::Attached(client), EventFlags::IN)
@@ -152,7 +152,7 @@ impl Server {
         Ok(Reply::Done)
     }
 
-    /// An attached client is gone.
+    /// Removes a client's attachment.
     pub(super) fn detach(&mut self, number: u64, client: u64) {
         let Some(index) = self.index(number) else { return };
         let attachments = &mut self.containers[index].attachments;
@@ -166,11 +166,11 @@ impl Server {
         if typed {
             self.input_source_ended(index);
         }
-        // The others may have waited for it.
+        // Output may have been paused for this client.
         self.pace(index);
     }
 
-    /// Nobody types any more: standard input ends if it was to serve one client only.
+    /// Handles the end of a client's input: with `stdinOnce`, closes the container's standard input.
     fn input_source_ended(&mut self, index: usize) {
         let once = self.containers[index].stdio.stdin_once;
         let Some(input) = self.containers[index].input.as_mut().filter(|_| once) else { return };
@@ -179,7 +179,7 @@ impl Server {
         self.feed(number);
     }
 
-    /// An attached client has typed something, or has closed its side.
+    /// Handles input or end-of-file from an attached client.
     pub(super) fn take_typed(&mut self, client: u64) {
         let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
         else {
@@ -203,7 +203,7 @@ impl Server {
             Ok(length) => {
                 let Some(input) = &mut container.input else { return };
                 input.push(&self.buffer[..length]);
-                // One piece at a time: what is typed waits in its own pipe until the container takes it.
+                // Read one chunk at a time. Further input waits in the client's pipe until the container has read it.
                 self.poll.change(stdin, *at, EventFlags::empty());
                 self.feed(number);
             }
@@ -211,7 +211,7 @@ impl Server {
         }
     }
 
-    /// A container can take more standard input.
+    /// Writes buffered input to a container.
     pub(super) fn feed(&mut self, number: u64) {
         let Some(index) = self.index(number) else { return };
         let container = &mut self.containers[index];

@@ -1,4 +1,4 @@
-//! Staging among real mounts, each test in a mount namespace of its own. Needs root.
+//! Staging tests with real mounts, each in its own mount namespace. They need root.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -11,10 +11,10 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
 use super::{StagingError, clear, stage};
 
-/// How often the race is run. Each try is two or three look-ups, so that the folder has been swapped between them many times.
+/// The number of race attempts. Each has two or three lookups, so the directory is often swapped between them.
 const TRIES: usize = 1_000;
 
-/// A volume beside a folder that no container may reach, and a place for staging.
+/// A volume, a sibling directory that must stay unreachable, and a staging directory.
 struct TestDirs {
     _dir: tempfile::TempDir,
     volume: PathBuf,
@@ -61,13 +61,13 @@ fn in_own_mounts(work: impl FnOnce() + Send) {
 }
 
 #[test]
-fn folder_that_is_swapped_with_a_link_all_the_while_never_leads_outside() {
+fn symlink_swap_race_cannot_escape_the_volume() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
         let (folder, link) = (folders.volume.join("a"), folders.volume.join("b"));
         fs::create_dir_all(folder.join("deep")).unwrap();
         fs::write(folder.join("deep/own"), "").unwrap();
-        // Both ways out: by the folder on the way, and by the last one.
+        // Try to escape through both an intermediate and the last component.
         fs::create_dir(folders.outside.join("deep")).unwrap();
         symlink(&folders.outside, &link).unwrap();
         let over = AtomicBool::new(false);
@@ -114,7 +114,7 @@ fn sub_path_stays_in_its_volume() {
 }
 
 #[test]
-fn links_inside_lead_to_folders_and_files() {
+fn symlinks_inside_the_volume_are_followed() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
         // The layout of a ConfigMap's files.
@@ -130,7 +130,7 @@ fn links_inside_lead_to_folders_and_files() {
 }
 
 #[test]
-fn missing_folders_are_as_open_as_the_volume() {
+fn missing_directories_get_the_volumes_mode() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
         fs::set_permissions(&folders.volume, fs::Permissions::from_mode(0o2777)).unwrap();
@@ -143,7 +143,7 @@ fn missing_folders_are_as_open_as_the_volume() {
 }
 
 #[test]
-fn clearing_leaves_mounted_what_was_passed_on() {
+fn clearing_keeps_propagated_mounts() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
         mount_bind(&folders.volume, &folders.volume).unwrap();
@@ -151,7 +151,7 @@ fn clearing_leaves_mounted_what_was_passed_on() {
         let mount = Mount { propagation: Propagation::Bidirectional, ..folders.mount("") };
         let point = folders.staged.join("0");
         stage(&mount, &point, None).unwrap();
-        // As a container does that may.
+        // Mount as a privileged container would.
         fs::create_dir(point.join("disk")).unwrap();
         mount_bind(&folders.outside, point.join("disk")).unwrap();
         let passed_on = |folder: &Path| folder.join("disk/secret").exists();

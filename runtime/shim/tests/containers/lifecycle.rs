@@ -1,4 +1,4 @@
-//! Containers begin, end, and are accounted for, whoever is there to see it.
+//! Tests of container start, exit and exit reporting.
 
 use std::fs;
 
@@ -76,7 +76,7 @@ fn subscriber_sees_created_running_exited_removed_in_order() {
 }
 
 #[test]
-fn exit_while_nobody_is_connected_is_told_to_the_next_client() {
+fn exit_without_a_client_is_reported_to_the_next_one() {
     let pod = TestPod::start();
     let release = pod.dir().join("release");
     fs::create_dir(&release).unwrap();
@@ -146,7 +146,7 @@ fn host_network_and_host_pid_are_the_machines() {
 }
 
 #[test]
-fn processes_that_outlive_the_first_one_are_killed_before_the_end_is_told() {
+fn remaining_processes_are_killed_before_exit_is_reported() {
     let pod = TestPod::start_with(|config| config.host_pid = true);
     let (exit, finished) = pod.run_to_end(pod.container("a", "sleep 600 & echo $!; exit 5"));
     assert_eq!(exit.code, 5);
@@ -159,7 +159,7 @@ fn processes_that_outlive_the_first_one_are_killed_before_the_end_is_told() {
 }
 
 #[test]
-fn killed_shim_leaves_a_pod_that_its_group_kills_whole() {
+fn cgroup_kill_ends_the_pod_of_a_killed_shim() {
     let pod = TestPod::start();
     let pid = pod.run(pod.container("a", "echo up; sleep 600 & sleep 600"));
     pod.wait_for_log("a", "up");
@@ -201,7 +201,7 @@ fn stop_pod_ends_every_container_and_shutdown_then_ends_the_shim() {
 }
 
 #[test]
-fn what_cannot_run_is_refused_with_a_reason_and_leaves_nothing() {
+fn failed_creation_reports_a_reason_and_cleans_up() {
     let pod = TestPod::start();
     let mut missing = pod.container("a", "");
     missing.args = vec!["nosuchprogram".to_owned()];
@@ -228,7 +228,7 @@ fn what_cannot_run_is_refused_with_a_reason_and_leaves_nothing() {
     wait_until("the group to go", || !pod.group().below("a").path().exists());
     assert!(!paths::container(pod.dir(), "a").exists());
     assert_eq!(pod.client().status().unwrap().containers, []);
-    // The id is free, and the shim none the worse.
+    // The ID can be reused, and the shim still works.
     assert_eq!(pod.run_to_end(pod.container("a", "exit 6")).0.code, 6);
 }
 
@@ -250,7 +250,7 @@ fn limit_without_a_controller_is_an_error_that_names_it() {
 }
 
 #[test]
-fn shim_that_cannot_start_says_why() {
+fn shim_reports_why_it_cannot_start() {
     let pod = TestPod::prepare(|config| {
         config.sysctls = vec![("kernel.core_pattern".to_owned(), "|/x".to_owned())];
     });

@@ -1,6 +1,5 @@
-//! The shim with real containers: as root, with the machine's own kernel. Memory, processor and process limits need cgroup v2 controllers
-//! that a machine may keep in v1, so their effect is shown on the shipped image instead; here only that a missing controller is
-//! an error exactly when it is asked for.
+//! Shim tests with real containers, as root on the host's kernel. The host may keep its controllers in cgroup v1, so the VM tests cover
+//! memory, CPU and PID limits. These tests only check that a missing controller fails when a limit needs it.
 
 mod lifecycle;
 mod mounts;

@@ -1,4 +1,4 @@
-//! Namespaces that containers share or that set them apart from the node, and images as volumes.
+//! Tests of shared PID namespaces, user namespaces and image volumes.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -9,10 +9,10 @@ use podium_shim_protocol::{ContainerConfig, Mount, paths};
 
 use crate::support::{TestPod, wait_until};
 
-/// Who the root of a pod with users of its own is on the node.
+/// The node's ID for root in a pod with a user namespace.
 const ROOT: u32 = 3 << 16;
 
-/// What a container prints that has to succeed.
+/// The standard output of a container that must succeed.
 fn output(pod: &TestPod, config: ContainerConfig) -> String {
     let (record, finished) = pod.run_to_end(config);
     assert_eq!(record.code, 0, "{}{}", finished.stdout, finished.stderr);
@@ -20,7 +20,7 @@ fn output(pod: &TestPod, config: ContainerConfig) -> String {
 }
 
 #[test]
-fn containers_that_share_processes_signal_each_other_and_end_alone() {
+fn shared_pid_containers_signal_each_other_and_exit_separately() {
     for root in [None, Some(ROOT)] {
         let pod = TestPod::start_with(|it| (it.shared_pid, it.first_host_id) = (true, root));
         pod.run(pod.container("a", "sleep 600 & echo $$ > /dev/shm/a; echo up; wait"));
@@ -35,7 +35,7 @@ fn containers_that_share_processes_signal_each_other_and_end_alone() {
 }
 
 #[test]
-fn first_process_of_a_pod_is_no_way_to_the_node() {
+fn pause_process_gives_no_access_to_the_node() {
     let pod = TestPod::start_with(|it| it.shared_pid = true);
     let script = "set -e; cd /proc/1; ls root/ root/../.. cwd/; ls fd | wc -l; grep -E 'CapPrm|Seccomp:' status";
     let mut config = pod.container("a", script);
@@ -45,7 +45,7 @@ fn first_process_of_a_pod_is_no_way_to_the_node() {
 }
 
 #[test]
-fn shim_and_first_process_of_a_pod_end_together() {
+fn shim_and_pause_process_exit_together() {
     let pod = TestPod::start_with(|it| it.shared_pid = true);
     pod.client().shutdown().unwrap();
     wait_until("no process is left", || !pod.group().is_populated());
@@ -61,7 +61,7 @@ fn shim_and_first_process_of_a_pod_end_together() {
 }
 
 #[test]
-fn container_joins_the_processes_of_another_and_ends_with_it() {
+fn container_joins_target_pid_namespace_and_exits_with_it() {
     for root in [None, Some(ROOT)] {
         let pod = TestPod::start_with(|it| it.first_host_id = root);
         let beside = |id, script| ContainerConfig {
@@ -80,7 +80,7 @@ fn container_joins_the_processes_of_another_and_ends_with_it() {
 }
 
 #[test]
-fn root_of_a_user_namespace_owns_its_files_and_is_nobody_outside() {
+fn user_namespace_root_owns_its_files_and_is_unprivileged() {
     let pod = TestPod::start_with(|it| {
         it.first_host_id = Some(ROOT);
         it.sysctls = vec![("kernel.shmmni".to_owned(), "77".to_owned())];
@@ -109,7 +109,7 @@ fn root_of_a_user_namespace_owns_its_files_and_is_nobody_outside() {
 }
 
 #[test]
-fn user_namespace_has_other_users_but_not_all() {
+fn user_namespace_maps_a_limited_id_range() {
     let pod = TestPod::start_with(|it| it.first_host_id = Some(ROOT));
     let mut config = pod.container("a", "id -G; tty; grep -E 'CapPrm|Seccomp:' /proc/1/status");
     config.run_as.image_user = "redis".to_owned();
@@ -124,7 +124,7 @@ fn user_namespace_has_other_users_but_not_all() {
 }
 
 #[test]
-fn image_is_a_volume_that_nobody_writes_to() {
+fn image_volume_is_read_only() {
     for root in [None, Some(ROOT)] {
         let pod = TestPod::start_with(|it| it.first_host_id = root);
         let script = "/all/bin/cat /all/etc/layer; ls /one; stat -c %u /one/layer; ! touch /all/x && ! touch /one/x";
@@ -144,7 +144,7 @@ fn image_is_a_volume_that_nobody_writes_to() {
 }
 
 #[test]
-fn exec_is_where_and_who_the_first_process_is() {
+fn exec_has_the_namespaces_and_user_of_init() {
     for root in [None, Some(ROOT)] {
         let pod = TestPod::start_with(|it| it.first_host_id = root);
         let script = "for kind in /proc/$$/ns/*; do readlink $kind; done; id; env | sort; cd /proc/$$; \

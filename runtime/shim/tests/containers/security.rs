@@ -1,4 +1,4 @@
-//! What a container can see and do.
+//! Tests of container isolation.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
@@ -16,7 +16,7 @@ fn field<'a>(lines: &[(&'a str, &'a str)], name: &str) -> &'a str {
 }
 
 #[test]
-fn first_and_exec_d_processes_have_the_same_few_rights() {
+fn init_and_exec_have_the_same_capabilities() {
     let pod = TestPod::start();
     let (_, first) = pod.run_to_end(pod.container("first", "cat /proc/self/status"));
     pod.run(pod.container("a", "echo up; sleep 600"));
@@ -26,7 +26,7 @@ fn first_and_exec_d_processes_have_the_same_few_rights() {
         let lines = status_lines(text);
         assert_eq!(field(&lines, "Seccomp"), "2", "{text}");
         assert_eq!(field(&lines, "NoNewPrivs"), "0");
-        // containerd's fourteen
+        // containerd's default capabilities
         for set in ["CapBnd", "CapEff", "CapPrm"] {
             assert_eq!(field(&lines, set), "00000000a80425fb", "{set} in {text}");
         }
@@ -54,9 +54,9 @@ fn no_new_privileges_hold_for_both_kinds_of_process() {
 }
 
 #[test]
-fn container_holds_no_descriptor_but_its_three() {
+fn container_has_only_standard_descriptors() {
     let pod = TestPod::start();
-    // The fourth is ls's own view of the folder.
+    // The fourth is the directory that ls has open.
     let (_, finished) = pod.run_to_end(pod.container("a", "ls /proc/self/fd; ls /proc/1/fd; true"));
     let open: Vec<&str> = finished.stdout.split_whitespace().collect();
     assert_eq!(open, ["0", "1", "2", "3", "0", "1", "2"], "{}", finished.stderr);
@@ -89,7 +89,7 @@ fn machine_is_masked_and_read_only() {
 }
 
 #[test]
-fn device_that_is_not_allowed_cannot_be_opened_even_when_made() {
+fn denied_device_cannot_be_opened_after_mknod() {
     let pod = TestPod::start();
     let script = "mknod /tmp/kmsg c 1 11; dd if=/tmp/kmsg of=/dev/null bs=1 count=1; mknod /tmp/zero c 1 5 && head -c 3 /tmp/zero | wc -c";
     let (_, finished) = pod.run_to_end(pod.container("a", script));
@@ -102,7 +102,7 @@ fn device_that_is_not_allowed_cannot_be_opened_even_when_made() {
 }
 
 #[test]
-fn privileged_container_has_what_the_machine_has() {
+fn privileged_container_has_all_capabilities_and_devices() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "cat /proc/self/status; mount -t tmpfs x /tmp && echo mounted; ls /dev/kmsg; touch /sys/fs/cgroup/x");
     config.security = Security { privileged: true, ..Security::default() };
@@ -148,7 +148,7 @@ fn image_user_runs_with_its_groups_and_owns_its_streams() {
 }
 
 #[test]
-fn working_dir_is_made_in_the_volume_it_lies_in() {
+fn working_dir_is_created_in_its_volume() {
     let pod = TestPod::start();
     let data = pod.dir().join("data");
     fs::create_dir(&data).unwrap();

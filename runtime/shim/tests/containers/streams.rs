@@ -1,4 +1,4 @@
-//! Output, input and terminals.
+//! Tests of container output, input and terminals.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -44,7 +44,7 @@ fn log_is_rotated_while_the_container_writes() {
 }
 
 #[test]
-fn disk_that_refuses_the_log_does_not_stop_the_container() {
+fn log_write_failure_does_not_stop_the_container() {
     let pod = TestPod::start();
     fs::create_dir_all(pod.log_file("a").parent().unwrap()).unwrap();
     std::os::unix::fs::symlink("/dev/full", pod.log_file("a")).unwrap();
@@ -100,7 +100,7 @@ fn exec_with_a_terminal_gets_a_pts_of_the_asked_size() {
 }
 
 #[test]
-fn longest_names_have_terminals_too() {
+fn terminal_works_with_the_longest_container_id() {
     let pod = TestPod::start();
     let id = "n".repeat(64);
     let mut config = pod.container(&id, "tty; read line");
@@ -129,7 +129,7 @@ fn exec_dies_with_its_connection() {
 }
 
 #[test]
-fn attached_client_types_and_reads_and_the_log_has_it_too() {
+fn attach_forwards_input_and_output_and_still_logs() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "read line; echo got $line; cat; echo end");
     config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false };
@@ -157,7 +157,7 @@ fn attached_client_types_and_reads_and_the_log_has_it_too() {
 }
 
 #[test]
-fn client_that_reads_late_gets_everything_and_one_that_is_gone_holds_up_nobody() {
+fn slow_client_loses_nothing_and_closed_client_does_not_block() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "seq 1 100000; echo end");
     config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false };
@@ -170,7 +170,7 @@ fn client_that_reads_late_gets_everything_and_one_that_is_gone_holds_up_nobody()
     let _gone = pod.client().attach("a", [null.as_fd(), stdout.as_fd(), null.as_fd()]).unwrap();
     drop((unread, stdout));
     pod.client().start("a").unwrap();
-    // The log holds what has been read of the container, which is as much as the late one can take, and no more.
+    // Backpressure limits the log to what the slow client's pipe can hold.
     pod.wait_for_log("a", "1000");
     let mut text = String::new();
     read.read_to_string(&mut text).unwrap();
@@ -197,7 +197,7 @@ fn container_with_a_terminal_logs_it_and_can_be_resized() {
 }
 
 #[test]
-fn closed_standard_input_reads_as_its_end() {
+fn closed_stdin_reads_as_end_of_file() {
     let pod = TestPod::start();
     assert_eq!(pod.run_to_end(pod.container("a", "cat; echo end")).1.stdout, "end\n");
 }

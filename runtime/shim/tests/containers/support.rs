@@ -1,5 +1,4 @@
-//! A pod's shim on this machine, in a mount namespace of the test's own where `/sys/fs/cgroup` is cgroup v2 whatever the machine mounts
-//! there. Needs root and a static busybox.
+//! A test fixture that runs a shim in a private mount namespace, with cgroup v2 at `/sys/fs/cgroup`. Needs root and a static busybox.
 
 use std::fs;
 use std::os::fd::AsFd as _;
@@ -27,7 +26,7 @@ pub(crate) struct TestPod {
     pub(crate) config: PodConfig,
 }
 
-/// What a finished process wrote and how it ended.
+/// The output and exit status of a process.
 pub(crate) struct ProcessOutput {
     pub(crate) exit: ExecExit,
     pub(crate) stdout: String,
@@ -38,7 +37,7 @@ fn own_mounts() {
     unshare(CloneFlags::CLONE_NEWNS).expect("these tests need root");
     let none: Option<&str> = None;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
-    // The kernel does not mount it right on itself, as a second pod of a test would have it.
+    // cgroup2 cannot be mounted directly on itself, as would happen for a test's second pod.
     mount(Some("tmpfs"), "/sys/fs/cgroup", Some("tmpfs"), MsFlags::empty(), none).unwrap();
     mount(Some("cgroup2"), "/sys/fs/cgroup", Some("cgroup2"), MsFlags::empty(), none).unwrap();
 }
@@ -212,7 +211,7 @@ impl TestPod {
         Path::new(&self.config.log_dir).join(format!("main/{id}.log"))
     }
 
-    /// What the log says that a container wrote to `stream`.
+    /// The logged output of a container's `stream`.
     pub(crate) fn logged(&self, id: &str, stream: &str) -> String {
         let text = fs::read_to_string(self.log_file(id)).unwrap_or_default();
         let mut out = String::new();
@@ -282,7 +281,7 @@ impl Drop for TestPod {
     }
 }
 
-/// Waits for a condition that nothing announces.
+/// Polls a condition until the deadline.
 pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition() {

@@ -1,6 +1,7 @@
-//! What a rule does: its filters, its backends, its time.
+//! Route rule actions: filters, backends and timeouts.
 //!
-//! What it refers to and does not get answers 500 for its share, so that no request goes past a filter or to another rule's backend.
+//! An unresolved reference returns HTTP 500 for its share of traffic, so that no request bypasses a filter or falls through to another
+//! rule's backend.
 
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ impl Reader<'_, '_> {
             let weight = number(&reference["weight"]).unwrap_or(1);
             targets.push(Target { weight, backend, filters: filters.unwrap_or_default() });
         }
-        // Nothing is tried again that a backend has got, so both limits begin together.
+        // A request that reached a backend is never retried, so both timeouts start together.
         let limits = ["request", "backendRequest"].map(|it| limit(text(&rule["timeouts"], it)));
         let limits = limits.into_iter().collect::<Result<Vec<_>, _>>()?;
         let timeout = limits.into_iter().filter(|limit| !limit.is_zero()).min();
@@ -51,7 +52,7 @@ impl Reader<'_, '_> {
     fn backend(&mut self, reference: &Value) -> Option<Backend> {
         let namespace = object::namespace(self.route);
         let found = match target(reference, "Service", namespace) {
-            None => Err(("InvalidKind", format!("a {} is no backend", text(reference, "kind")))),
+            None => Err(("InvalidKind", format!("backend kind {} is not supported", text(reference, "kind")))),
             Some(key) if self.draft.charter.allows(self.kind, namespace, &key) => {
                 self.draft.backend(&key, &reference["port"])
             }
@@ -61,14 +62,14 @@ impl Reader<'_, '_> {
         Some(Backend { is_http2: backend.is_http2 || self.kind == "GRPCRoute", ..backend })
     }
 
-    /// Of a rule, or of one of its backends; none if one of them is an extension, of which there is none.
+    /// Translates the filters of a rule or a backend. Returns `None` if one is an ExtensionRef, since no extensions exist.
     fn filters(&mut self, of: &Value, rule: &Value) -> Result<Option<Vec<Filter>>, RouteProblem> {
         let mut filters = Vec::new();
         for said in items(of, "filters") {
             let kind = text(said, "type");
             let part = |field: &str| {
                 let part = Some(&said[field]).filter(|it| it.is_object());
-                part.ok_or_else(|| unsupported("filters", format!("{kind} needs {field}")))
+                part.ok_or_else(|| unsupported("filters", format!("{kind} requires {field}")))
             };
             filters.extend(match kind {
                 "RequestHeaderModifier" => {
@@ -83,7 +84,7 @@ impl Reader<'_, '_> {
                 }
                 "RequestMirror" => self.mirror(part("requestMirror")?),
                 "ExtensionRef" => {
-                    let why = "there are no extensions for filters to refer to".to_owned();
+                    let why = "ExtensionRef filters are not supported".to_owned();
                     self.unresolved.get_or_insert(("InvalidKind", why));
                     return Ok(None);
                 }
@@ -110,11 +111,11 @@ fn number<T: TryFrom<u64>>(said: &Value) -> Option<T> {
     T::try_from(said.as_u64()?).ok()
 }
 
-/// `1h30m`, `500ms`; zero stands for none (GEP-2257).
+/// Parses a GEP-2257 duration such as `1h30m` or `500ms`. Zero means no timeout.
 fn limit(said: &str) -> Result<Duration, RouteProblem> {
     let parsed = said.parse::<jiff::SignedDuration>().ok().and_then(|it| it.try_into().ok());
     let parsed = if said.is_empty() { Some(Duration::ZERO) } else { parsed };
-    parsed.ok_or_else(|| unsupported("timeouts", format!("{said:?} is no duration")))
+    parsed.ok_or_else(|| unsupported("timeouts", format!("{said:?} is not a valid duration")))
 }
 
 fn edits(said: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
@@ -140,7 +141,7 @@ fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
         let path = text(&said["path"], field);
         let is_path = path.starts_with('/') && !path.contains(['?', '#']);
         let fits = path.is_empty() || is_path && path.parse::<http::uri::PathAndQuery>().is_ok();
-        fits.then(|| path.to_owned()).ok_or(unsupported("filters", format!("{path:?} is no path")))
+        fits.then(|| path.to_owned()).ok_or(unsupported("filters", format!("{path:?} is not a valid path")))
     };
     let is_prefix = |it: &Value| matches!(text(&it["path"], "type"), "" | "PathPrefix");
     let path = match text(&said["path"], "type") {
@@ -149,11 +150,11 @@ fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
         _ if items(rule, "matches").iter().all(is_prefix) => {
             Some(NewPath::Prefix(value("replacePrefixMatch")?))
         }
-        _ => return Err(unsupported("filters", "ReplacePrefixMatch needs matches by PathPrefix")),
+        _ => return Err(unsupported("filters", "ReplacePrefixMatch requires PathPrefix matches")),
     };
     let host = said["hostname"].as_str().map(str::to_owned);
     if host.as_ref().is_some_and(|host| host.starts_with('*')) {
-        return Err(unsupported("filters", "a hostname may be no wildcard here"));
+        return Err(unsupported("filters", "hostname must not be a wildcard"));
     }
     Ok(UrlRewrite { host, path })
 }

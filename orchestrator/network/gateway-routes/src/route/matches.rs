@@ -1,4 +1,4 @@
-//! The `matches` of a rule: what each asks of a request, and how precise that is.
+//! Translation of a route rule's `matches` into request conditions and their precedence.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,11 @@ use crate::builder::{RouteProblem, items, text};
 use crate::virtual_hosts::{PathKind, Specificity};
 
 const EXPRESSION: &str = "RegularExpression";
-/// As Gateway API has it for paths. Three bytes can take kilobytes before the size of the whole is known.
+/// The Gateway API length limit for paths. Three bytes of a pattern can expand to kilobytes before the compiled size is known.
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// One for each, and one for all requests if there is none. `left` is how many expressions the namespace may still have.
+/// Returns one entry per match, or one catch-all entry if there are no matches. `left` is the namespace's remaining regular expression
+/// quota.
 pub(super) fn read(
     kind: &str,
     rule: &Value,
@@ -42,7 +43,7 @@ struct Match<'a> {
 impl Match<'_> {
     fn path(&mut self, said: &Value) -> Result<(), String> {
         let value = said["path"]["value"].as_str().unwrap_or("/");
-        let normal = || path::normal(value).ok_or_else(|| format!("{value:?} is no path"));
+        let normal = || path::normal(value).ok_or_else(|| format!("{value:?} is not a valid path"));
         let (kind, condition) = match text(&said["path"], "type") {
             EXPRESSION => (PathKind::Expression, Condition::Path(self.like(value)?)),
             "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(normal()?.into()))),
@@ -58,7 +59,7 @@ impl Match<'_> {
         Ok(())
     }
 
-    /// A call of gRPC has the path `/service/method`.
+    /// Translates a gRPC method match into a match on the path `/service/method`.
     fn call(&mut self, said: &Value) -> Result<(), String> {
         let (service, method) = (text(said, "service"), text(said, "method"));
         (self.precision.path_bytes, self.precision.method_bytes) = (service.len(), method.len());
@@ -77,14 +78,14 @@ impl Match<'_> {
         Ok(())
     }
 
-    /// Headers, or parameters of the query; of each name the first counts. Gives how many.
+    /// Adds header or query parameter matches and returns their count. Only the first match for each name is used.
     fn named(&mut self, all: &[Value], are_headers: bool) -> Result<usize, String> {
         let mut names = BTreeSet::new();
         for said in all {
             let (mut name, value) = (text(said, "name").to_owned(), text(said, "value"));
             if are_headers {
                 let valid =
-                    name.parse::<HeaderName>().map_err(|_| format!("{name:?} is no header"))?;
+                    name.parse::<HeaderName>().map_err(|_| format!("{name:?} is not a valid header name"))?;
                 name = valid.to_string();
             }
             if names.insert(name.clone()) {
@@ -100,10 +101,10 @@ impl Match<'_> {
 
     fn like(&mut self, pattern: &str) -> Result<StringMatch, String> {
         if pattern.len() > PATTERN_BYTES_MAX {
-            return Err(format!("a regular expression may have {PATTERN_BYTES_MAX} bytes"));
+            return Err(format!("a regular expression may have at most {PATTERN_BYTES_MAX} bytes"));
         }
         *self.left = self.left.checked_sub(weight(pattern)).ok_or_else(|| {
-            format!("the routes of a namespace may have {EXPRESSIONS_MAX} regular expressions")
+            format!("the routes of a namespace may have at most {EXPRESSIONS_MAX} regular expressions")
         })?;
         let pattern = podium_types::re2::translate(pattern)?;
         expression(&pattern)?;
@@ -111,9 +112,9 @@ impl Match<'_> {
     }
 }
 
-/// For how many an expression counts. Where case is ignored, a class that goes beyond ASCII takes milliseconds to make.
+/// The quota cost of a regular expression. A case-insensitive non-ASCII class takes milliseconds to compile.
 fn weight(pattern: &str) -> usize {
-    // With `x`, flags can hide behind spaces.
+    // With the `x` flag, other flags may follow whitespace.
     let folds = |rest: &str| {
         rest.bytes().take_while(u8::is_ascii_alphabetic).any(|flag| b"ix".contains(&flag))
     };
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_that_is_dear_to_make_is_refused_unmade() {
+    fn expensive_regex_is_rejected_before_compilation() {
         let why = |pattern: String| {
             let rule = json!({"matches": [{"path": {"type": EXPRESSION, "value": pattern}}]});
             read("HTTPRoute", &rule, &mut 9).err().map(|(_, why)| why).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! A server that says who it is and what it was asked. Calls of gRPC get a trailer, WebSockets an echo, and `/never` no answer.
+//! Test backend that returns its name and the request. It adds a trailer for gRPC, echoes WebSockets, and never responds to `/never`.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-/// What has come so far.
+/// The connections and requests received so far.
 #[derive(Debug, Default)]
 pub(crate) struct BackendStats {
     pub(crate) connections: usize,

@@ -1,4 +1,4 @@
-//! Objects in memory, which take the steps that are planned for them.
+//! In-memory object store that applies planned steps.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub(crate) struct Objects {
     writes: i64,
 }
 
-/// Of `name` or `namespace/name`; without one it is `infra`.
+/// Builds a key from `name` or `namespace/name`. The default namespace is `infra`.
 pub(crate) fn key(kind: &str, name: &str) -> ObjectKey {
     let group = match kind {
         "Service" | "Secret" | "Namespace" | "Node" => "",
@@ -28,7 +28,7 @@ pub(crate) fn key(kind: &str, name: &str) -> ObjectKey {
 }
 
 impl Objects {
-    /// Makes or replaces one, a second after the last, as the API would.
+    /// Creates or replaces an object as the API server would, one second after the previous write.
     pub(crate) fn put(&mut self, key: ObjectKey, mut new: Value) {
         self.writes += 1;
         let now = jiff::Timestamp::from_second(self.writes).expect("a time");

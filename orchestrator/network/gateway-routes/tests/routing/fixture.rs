@@ -1,4 +1,4 @@
-//! A cluster with Podium's classes, the Services `v1`, `v2`, `v3` and `other/web`, and a proxy on an address of its own.
+//! Test fixture: a cluster with Podium's classes, the Services `v1`, `v2`, `v3` and `other/web`, and a proxy on a dedicated address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +35,7 @@ pub(crate) struct Fixture {
     pub(crate) address: IpAddr,
     pub(crate) notices: Vec<EventRecord>,
     pub(crate) seen: BTreeMap<String, watch::Receiver<BackendStats>>,
-    /// What the client believes.
+    /// The certificates that the client trusts.
     pub(crate) trusted: Vec<CertificateDer<'static>>,
     checked: CertificateCache,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Fixture {
 #[derive(Debug)]
 pub(crate) struct TestResponse {
     pub(crate) status: u16,
-    /// Trailers too.
+    /// Headers and trailers.
     pub(crate) headers: HeaderMap,
     pub(crate) text: String,
 }
@@ -58,7 +58,7 @@ impl Fixture {
         Self::with(|_| ()).await
     }
 
-    /// With the Gateway `gate`, which has HTTP on port 80 for routes of its namespace.
+    /// Creates a fixture with the Gateway `gate`, which serves HTTP on port 80 for routes in its namespace.
     pub(crate) async fn with_gateway() -> Self {
         let mut rig = Self::new().await;
         rig.gateway("gate", "{name: http, port: 80, protocol: HTTP}");
@@ -91,7 +91,7 @@ impl Fixture {
         rig
     }
 
-    /// With the port 8080 and one endpoint, which speaks TLS if it has a host.
+    /// Creates a Service with port 8080 and one endpoint, which uses TLS if a host is given.
     pub(crate) async fn service(&mut self, name: &str, host: Option<&str>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -122,7 +122,7 @@ impl Fixture {
         rcgen::CertifiedKey { cert, signing_key }
     }
 
-    /// A new certificate for hosts, with spaces between them.
+    /// Creates a TLS Secret with a new certificate for the space-separated hosts.
     pub(crate) fn secret(&mut self, name: &str, hosts: &str) {
         let made = self.certify(hosts);
         let [chain, secret] =
@@ -152,7 +152,7 @@ impl Fixture {
         );
     }
 
-    /// `parent` is the rest of its reference to `gate`. In `spec`, `=> v1` stands for that one backend.
+    /// Applies a route. `parent` holds extra fields for its reference to `gate`. In `spec`, `=> v1` is shorthand for that single backend.
     pub(crate) fn route(&mut self, kind: &str, name: &str, parent: &str, spec: &str) {
         let mut spec = spec.to_owned();
         for backend in ["v1", "v2", "v3", "web"] {
@@ -165,12 +165,12 @@ impl Fixture {
         self.apply(kind, name, &format!("{{spec: {{parentRefs: [{parent}], {spec}}}}}"));
     }
 
-    /// The HTTPRoute `route` of all listeners of `gate`.
+    /// Applies the HTTPRoute `route`, attached to all listeners of `gate`.
     pub(crate) fn rules(&mut self, rules: &str) {
         self.route("HTTPRoute", "route", "", &format!("rules: [{rules}]"));
     }
 
-    /// From the namespace `infra` to `other`.
+    /// Applies a ReferenceGrant from the namespace `infra` to `other`.
     pub(crate) fn grant(&mut self, from: &str, to: &str) {
         let from = format!("{{group: gateway.networking.k8s.io, kind: {from}, namespace: infra}}");
         self.apply(
@@ -180,7 +180,7 @@ impl Fixture {
         );
     }
 
-    /// Serves what there is, and writes what is planned; planning again, later, gives nothing.
+    /// Updates the proxy, applies the planned steps, and checks that a later plan is empty.
     pub(crate) fn settle(&mut self) {
         let translation = translate(&self.objects, &mut self.checked);
         let backends = translation.backends.iter();
@@ -198,12 +198,12 @@ impl Fixture {
         &self.objects.all[&key(kind, name)]["status"]
     }
 
-    /// What a route is told by its first parent.
+    /// Summarizes a route's conditions for its first parent.
     pub(crate) fn told(&self, kind: &str, name: &str) -> String {
         conditions(&self.status(kind, name)["parents"][0])
     }
 
-    /// What a listener of `gate` is told.
+    /// Summarizes the conditions of a listener of `gate`.
     pub(crate) fn listener(&self, index: usize) -> String {
         conditions(&self.status("Gateway", "gate")["listeners"][index])
     }
@@ -236,13 +236,13 @@ impl Fixture {
         Ok(Connection::Http1(sender))
     }
 
-    /// On a connection of its own; see [`Connection::ask`].
+    /// Sends a request on a new connection; see [`Connection::ask`].
     pub(crate) async fn ask(&self, request: &str) -> io::Result<TestResponse> {
         let url = request.split(' ').find(|word| word.contains("://")).expect("a URL");
         self.connect(url, request.contains("application/grpc")).await?.ask(request, "").await
     }
 
-    /// Lines of a request, ` -> `, and who answers: a backend, a status, `grpc` and its status, or `nobody`.
+    /// Checks lines of the form `request -> result`. The result is a backend, an HTTP status, `grpc` with a status, or `nobody`.
     pub(crate) async fn expect(&self, lines: &str) {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (request, expected) = line.split_once(" -> ").expect("an arrow");
@@ -250,7 +250,7 @@ impl Fixture {
         }
     }
 
-    /// Who has answered how many of 100 requests, to the nearest ten.
+    /// Sends 100 requests and counts them per responder, rounded to the nearest ten.
     pub(crate) async fn shares(&self, request: &str) -> String {
         let mut counts = BTreeMap::<String, usize>::new();
         for _ in 0..100 {
@@ -268,7 +268,7 @@ pub(crate) fn who(answer: io::Result<TestResponse>) -> String {
     header("backend").or_else(call).unwrap_or_else(|| status.to_string())
 }
 
-/// Those that are not as all is well, as `Accepted:NoMatchingParent`; or `fine`.
+/// Lists the unhealthy conditions in the form `Accepted:NoMatchingParent`, or returns `fine`.
 pub(crate) fn conditions(status: &Value) -> String {
     let all = list_at(status, &["conditions"]);
     assert!(!all.is_empty(), "{status}");
@@ -279,7 +279,7 @@ pub(crate) fn conditions(status: &Value) -> String {
 }
 
 impl Connection {
-    /// `POST http://host/path name=value`; the method and headers may be left out.
+    /// Sends a request written as `POST http://host/path name=value`. The method and headers are optional.
     pub(crate) async fn ask(&mut self, words: &str, body: &str) -> io::Result<TestResponse> {
         let mut request = Request::builder();
         for word in words.split(' ') {
@@ -317,7 +317,7 @@ impl Connection {
     }
 }
 
-/// For what comes at once, on however busy a machine.
+/// Awaits a future that should finish immediately, with a timeout long enough for a loaded host.
 pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
 }

@@ -1,4 +1,4 @@
-//! Gateways and their class. Tests have the names of Gateway API's conformance suite where it has one.
+//! Gateway and GatewayClass tests, named after the Gateway API conformance tests where one exists.
 
 use serde_json::json;
 
@@ -178,7 +178,7 @@ async fn gateway_http_listener_isolation() {
 }
 
 #[tokio::test]
-async fn listeners_that_cannot_be_served_say_why() {
+async fn invalid_listeners_report_a_reason() {
     let mut rig = Fixture::new().await;
     for (listeners, expected) in [
         ("{name: a, port: 6443, protocol: HTTP}", "Accepted:PortUnavailable"),
@@ -209,7 +209,7 @@ async fn listeners_that_cannot_be_served_say_why() {
 }
 
 #[tokio::test]
-async fn what_is_another_controllers_is_left_to_it() {
+async fn other_controllers_objects_and_statuses_are_untouched() {
     let mut rig = Fixture::with_gateway().await;
     let theirs = "{controllerName: example.org/proxy, parentRef: {name: theirs}, conditions: []}";
     rig.apply("HTTPRoute", "route", &format!("{{spec: {{}}, status: {{parents: [{theirs}]}}}}"));
@@ -227,7 +227,7 @@ async fn what_is_another_controllers_is_left_to_it() {
 }
 
 #[tokio::test]
-async fn a_load_balancer_leads_to_the_nodes_and_gives_its_address() {
+async fn load_balancer_targets_nodes_and_provides_gateway_address() {
     let mut rig = Fixture::with_gateway().await;
     let service = "{metadata: {labels: {gateway.podium.dev/serves: 'true'}}, spec: {ipFamilies: [IPv4], ports: [{port: 80, protocol: TCP}]},
         status: {loadBalancer: {ingress: [{ip: 198.51.100.1}]}}}";

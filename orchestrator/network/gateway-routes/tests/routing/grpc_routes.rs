@@ -1,4 +1,4 @@
-//! GRPCRoutes, by the names of Gateway API's conformance suite.
+//! GRPCRoute tests, named after the Gateway API conformance tests.
 
 use crate::fixture::Fixture;
 
@@ -57,7 +57,7 @@ async fn grpc_route_weight() {
 }
 
 #[tokio::test]
-async fn a_call_comes_by_http2_and_gets_its_trailers() {
+async fn grpc_call_uses_http2_and_keeps_trailers() {
     let answer =
         with("{=> v1}").await.ask(&format!("http://a.org/s/m{CALL}")).await.expect("an answer");
     assert!(answer.text.starts_with("POST http://a.org/s/m HTTP/2.0\n"), "{answer:?}");

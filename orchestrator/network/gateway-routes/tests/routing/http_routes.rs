@@ -1,4 +1,4 @@
-//! HTTPRoutes, by the names of Gateway API's conformance suite.
+//! HTTPRoute tests, named after the Gateway API conformance tests.
 
 use crate::cluster::key;
 use crate::fixture::{Fixture, who, within};
@@ -319,7 +319,7 @@ async fn http_route_weight() {
 }
 
 #[tokio::test]
-async fn a_route_that_cannot_be_followed_as_it_is_written_says_so() {
+async fn unsupported_route_reports_a_condition() {
     let mut rig = with_filter("/", "type: ExtensionRef, extensionRef: {kind: Login}").await;
     assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;

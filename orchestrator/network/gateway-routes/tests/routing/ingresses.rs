@@ -1,4 +1,4 @@
-//! Ingresses, and whose a host is.
+//! Tests for Ingress routing and hostname ownership.
 
 use serde_json::json;
 
@@ -22,7 +22,7 @@ fn with_paths(host: &str, paths: &[String], more: &str) -> String {
     )
 }
 
-/// All of a host goes to a Service.
+/// Builds an Ingress that routes all paths of a host to a Service.
 pub(crate) fn ingress(host: &str, service: &str, more: &str) -> String {
     with_paths(host, &[path("Prefix", "/", service)], more)
 }
@@ -36,7 +36,7 @@ fn told(rig: &Fixture) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn an_ingress_routes_by_host_and_path() {
+async fn ingress_routes_by_host_and_path() {
     let mut rig = Fixture::new().await;
     let paths = [path("Prefix", "/a/", "v1"), path("Exact", "/a", "v2")];
     rig.apply(
@@ -57,7 +57,7 @@ async fn an_ingress_routes_by_host_and_path() {
 }
 
 #[tokio::test]
-async fn an_ingress_has_tls_as_soon_as_its_secret_is_there() {
+async fn ingress_serves_tls_once_its_secret_exists() {
     let mut rig = Fixture::new().await;
     rig.apply("Ingress", "one", &ingress("a.org", "v1", TLS));
     assert_eq!(told(&rig), ["one InvalidCertificateRef"]);
@@ -73,7 +73,7 @@ async fn an_ingress_has_tls_as_soon_as_its_secret_is_there() {
 }
 
 #[tokio::test]
-async fn an_ingress_of_another_class_is_not_served() {
+async fn ingress_of_another_class_is_ignored() {
     let mut rig = Fixture::new().await;
     rig.apply("Ingress", "one", &ingress("a.org", "v1", "ingressClassName: nginx"));
     assert!(rig.proxy.is_unused() && rig.status("Ingress", "one").is_null());
@@ -96,7 +96,7 @@ async fn an_ingress_of_another_class_is_not_served() {
 }
 
 #[tokio::test]
-async fn no_namespace_takes_a_host_or_a_certificate_from_another() {
+async fn namespace_cannot_take_over_foreign_host_or_certificate() {
     let mut rig = Fixture::new().await;
     rig.secret("other/tls", "a.org");
     rig.apply("Ingress", "other/thief", &ingress("old.org", "web", ""));
@@ -106,7 +106,7 @@ async fn no_namespace_takes_a_host_or_a_certificate_from_another() {
     rig.apply("Ingress", "wild", &ingress("*.b.org", "v2", ""));
     let own = "https://a.org/shop/cart -> v1\n http://a.org/shop/cart -> v1\n http://a.org/ -> 404\n https://a.org/ -> 404\n http://x.b.org/ -> v2";
     let paths = [path("Exact", "/shop/cart", "web"), path("Prefix", "/", "web")];
-    // It is the older object, but has not had the host for longer.
+    // This Ingress is older, but its claim to the host is newer.
     for host in ["a.org", "x.b.org", "*.org", ""] {
         rig.apply("Ingress", "other/thief", &with_paths(host, &paths, TLS));
         assert!(told(&rig).contains(&"thief HostnameConflict".to_owned()), "{host}");
@@ -121,7 +121,7 @@ async fn no_namespace_takes_a_host_or_a_certificate_from_another() {
 }
 
 #[tokio::test]
-async fn a_host_is_shared_by_who_has_it() {
+async fn host_owner_can_share_host_with_other_namespaces() {
     let mut rig = Fixture::new().await;
     rig.apply(
         "Ingress",
@@ -137,7 +137,7 @@ async fn a_host_is_shared_by_who_has_it() {
 }
 
 #[tokio::test]
-async fn a_host_is_its_owner_s_on_every_port() {
+async fn host_ownership_applies_to_every_port() {
     let mut rig = Fixture::new().await;
     rig.secret("tls", "a.org");
     let tls = "tls: {certificateRefs: [{name: tls}]}";
@@ -154,7 +154,7 @@ async fn a_host_is_its_owner_s_on_every_port() {
 }
 
 #[tokio::test]
-async fn an_ingress_that_would_fill_the_nodes_is_not_served() {
+async fn ingress_over_namespace_quota_is_not_served() {
     let mut rig = Fixture::new().await;
     rig.apply("Ingress", "one", &ingress("a.org", "v1", ""));
     let rules: Vec<_> = (0..3000).map(|it| json!({"host": format!("h{it}.org")})).collect();

@@ -1,4 +1,4 @@
-//! Objects, translated and served on the loopback: what they are told, and where requests go.
+//! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and request routing.
 
 mod backend;
 mod cluster;

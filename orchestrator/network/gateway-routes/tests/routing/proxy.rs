@@ -1,4 +1,4 @@
-//! What the proxy does whatever the routes are: with connections, with what is ambiguous, and with those who would hold it up.
+//! Route-independent proxy tests: connection handling, ambiguous requests and denial-of-service resistance.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn send(rig: &Fixture, bytes: &str) -> TcpStream {
     stream
 }
 
-/// All that is said until the connection ends.
+/// Reads until the connection closes.
 async fn rest(mut stream: TcpStream) -> String {
     let mut text = Vec::new();
     let _ = within(stream.read_to_end(&mut text)).await;
@@ -34,7 +34,7 @@ async fn rest(mut stream: TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_new_certificate_and_a_new_table_close_no_connection() {
+async fn certificate_and_table_reload_keeps_connections_open() {
     let mut rig = served(Fixture::new().await).await;
     let mut connections = Vec::new();
     for is_http2 in [false, true] {
@@ -56,7 +56,7 @@ async fn a_new_certificate_and_a_new_table_close_no_connection() {
 }
 
 #[tokio::test]
-async fn bodies_cross_between_the_versions_of_http_on_connections_that_are_used_again() {
+async fn bodies_are_proxied_across_http_versions_on_reused_connections() {
     let mut rig = served(Fixture::new().await).await;
     let body = "0123456789".repeat(100_000);
     for (protocol, version) in [("http", "HTTP/1.1"), ("kubernetes.io/h2c", "HTTP/2.0")] {
@@ -80,7 +80,7 @@ async fn bodies_cross_between_the_versions_of_http_on_connections_that_are_used_
 }
 
 #[tokio::test]
-async fn backends_are_told_who_asks_and_nothing_of_this_hop() {
+async fn proxy_sets_forwarded_headers_and_strips_hop_by_hop_headers() {
     let rig = served(Fixture::new().await).await;
     let claims = "x-forwarded-for=10.0.0.1 x_forwarded_for=10.0.0.1 forwarded=for=10.0.0.1 x-forwarded-prefix=10.0.0.1 proxy=10.0.0.1";
     let hops = "connection=x-secret,x-forwarded-for,host x-secret=10.0.0.1 upgrade=h2c";
@@ -98,7 +98,7 @@ async fn backends_are_told_who_asks_and_nothing_of_this_hop() {
 }
 
 #[tokio::test]
-async fn no_request_is_smuggled_past_the_gateway() {
+async fn gateway_prevents_request_smuggling() {
     let rig = served(Fixture::new().await).await;
     for (request, status) in [
         ("GET / HTTP/1.1\nhost: a.org\nhost: b.org", 400),
@@ -131,7 +131,7 @@ async fn no_request_is_smuggled_past_the_gateway() {
 }
 
 #[tokio::test]
-async fn a_websocket_carries_bytes_both_ways_whatever_becomes_of_its_route() {
+async fn websocket_is_bidirectional_and_survives_route_changes() {
     let mut rig = served(Fixture::new().await).await;
     let mut stream =
         send(&rig, "GET / HTTP/1.1\nhost: a.org\nconnection: Upgrade\nupgrade: WebSocket\n\n")
@@ -151,7 +151,7 @@ async fn a_websocket_carries_bytes_both_ways_whatever_becomes_of_its_route() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_refuses_costs_no_request_and_one_that_has_left_gets_none() {
+async fn proxy_retries_refused_connections_and_skips_removed_endpoints() {
     let mut rig = served(Fixture::new().await).await;
     let set = |rig: &mut Fixture, addresses: &[&str]| {
         let slice = rig.objects.all.get_mut(&key("EndpointSlice", "v1")).expect("a slice");
@@ -176,7 +176,7 @@ async fn an_endpoint_that_refuses_costs_no_request_and_one_that_has_left_gets_no
 }
 
 #[tokio::test]
-async fn slow_and_many_clients_keep_nobody_out_of_the_gateway() {
+async fn slow_or_numerous_clients_cannot_starve_gateway() {
     let rig =
         served(Fixture::with(|options| options.second = Duration::from_millis(5)).await).await;
     assert_eq!(rest(send(&rig, "GET / HTTP/1.1\nhost: a.o").await).await, "");
@@ -195,7 +195,7 @@ async fn slow_and_many_clients_keep_nobody_out_of_the_gateway() {
 }
 
 #[tokio::test]
-async fn requests_are_in_the_log_and_the_metrics_and_so_is_a_port_that_is_taken() {
+async fn logs_and_metrics_report_requests_and_port_conflicts() {
     let rig = Fixture::new().await;
     let squatter = std::net::TcpListener::bind((rig.address, 443)).expect("a port");
     let rig = served(rig).await;
@@ -219,7 +219,7 @@ async fn requests_are_in_the_log_and_the_metrics_and_so_is_a_port_that_is_taken(
 }
 
 #[tokio::test]
-async fn streams_that_never_end_keep_nobody_out_of_the_gateway() {
+async fn endless_streams_cannot_starve_gateway() {
     let rig = served(Fixture::with(|options| options.connections = 8).await).await;
     let mut crowd = tokio::task::JoinSet::new();
     for _ in 0..5 {

@@ -1,10 +1,10 @@
-//! TLSRoutes, by the names of Gateway API's conformance suite.
+//! TLSRoute tests, named after the Gateway API conformance tests.
 
 use crate::fixture::Fixture;
 
 const KIND: &str = "TLSRoute";
 
-/// The Service `v1` has a certificate for the hosts below `a.org`.
+/// Creates a fixture whose Service `v1` has a certificate for subdomains of `a.org`.
 async fn with(listener: &str, hosts: &str, backend: &str) -> Fixture {
     let mut rig = Fixture::new().await;
     rig.service("v1", Some("x.a.org y.a.org")).await;
@@ -87,7 +87,7 @@ async fn tls_route_listener_terminate_not_supported() {
 }
 
 #[tokio::test]
-async fn one_port_ends_tls_for_one_host_and_passes_it_on_for_another() {
+async fn tls_termination_and_passthrough_share_a_port() {
     let mut rig = with("", "x.a.org", "name: v1").await;
     rig.secret("other/tls", "b.org");
     rig.apply(

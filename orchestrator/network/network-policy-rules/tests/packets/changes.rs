@@ -1,4 +1,4 @@
-//! Policies and pods change, and nodes restart, while packets flow.
+//! Tests of policy changes, pod changes and node restarts under live traffic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::lan::{Lan, listen, send, senders};
 
-/// For the first pod: from these alone.
+/// Builds a policy that allows ingress to the first pod only from these peers.
 pub(crate) fn only_from(peers: &Value) -> Value {
     json!({"podSelector": {"matchLabels": {"name": "pod0"}}, "policyTypes": ["Ingress"], "ingress": [{"from": peers}]})
 }
@@ -18,7 +18,7 @@ pub(crate) fn named(name: &str) -> Value {
     json!([{"podSelector": {"matchLabels": {"name": name}}}])
 }
 
-/// Ends those who send, also when the test has failed.
+/// Stops the sender threads, even if the test fails.
 struct StopGuard<'a>(&'a AtomicBool);
 
 impl Drop for StopGuard<'_> {
@@ -28,12 +28,12 @@ impl Drop for StopGuard<'_> {
 }
 
 #[test]
-fn nothing_forbidden_passes_while_policies_change_and_nodes_restart() {
+fn denied_traffic_never_leaks_during_policy_changes_or_restarts() {
     let all_processors = rustix::thread::sched_getaffinity(None).expect("processors");
     let mut lan = Lan::new();
     let others = json!([{"podSelector": {"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["pod1"]}]}}]);
     let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.0.3/32"]}}, {"ipBlock": {"cidr": "fd00::af4:100/120"}}]);
-    // Each forbids the second pod and allows the fourth, in another way.
+    // Each policy denies the second pod and allows the fourth, by different means.
     let mute = json!({"podSelector": {"matchLabels": {"name": "pod1"}}, "policyTypes": ["Egress"]});
     let ways = [only_from(&named("pod3")), only_from(&others), mute, only_from(&blocks)];
     lan.enforce(&ways[0]);
@@ -68,7 +68,7 @@ fn nothing_forbidden_passes_while_policies_change_and_nodes_restart() {
 }
 
 #[test]
-fn a_connection_that_is_forbidden_now_is_cut_in_both_directions_and_others_go_on() {
+fn policy_change_cuts_only_newly_denied_connections_both_ways() {
     let mut lan = Lan::new();
     let server = listen(&lan.pods[0].namespace, 80);
     let clients =
@@ -101,11 +101,11 @@ fn a_connection_that_is_forbidden_now_is_cut_in_both_directions_and_others_go_on
 }
 
 #[test]
-fn a_new_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address() {
+fn new_pod_is_blocked_until_known_and_inherits_no_access_by_ip() {
     let mut lan = Lan::new();
     lan.enforce(&only_from(&named("pod3")));
     let (addresses, server) = (lan.pods[0].addresses, listen(&lan.pods[0].namespace, 80));
-    // Always from one port: the connection of the first pod is still known when the second sends.
+    // Use a fixed source port, so that the first pod's connection is still tracked when the second pod sends.
     let heard = |lan: &Lan| {
         let client = listen(&lan.pods[3].namespace, 500);
         addresses.into_iter().for_each(|address| send(&client, address, 80));
@@ -131,7 +131,7 @@ fn a_new_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address()
 }
 
 #[test]
-fn a_roster_that_is_older_than_a_policy_allows_nothing_more() {
+fn stale_pod_roster_grants_no_extra_access() {
     let mut lan = Lan::new();
     for expression in [
         json!({"key": "name", "operator": "DoesNotExist"}),
@@ -150,7 +150,7 @@ fn a_roster_that_is_older_than_a_policy_allows_nothing_more() {
 }
 
 #[test]
-fn a_pod_that_comes_costs_no_rule_and_no_look_at_other_nodes() {
+fn new_pod_adds_no_rules_and_does_not_recompute_other_nodes() {
     let mut lan = Lan::new();
     let comes = lan.pods.remove(1);
     lan.enforce(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}));
@@ -171,7 +171,7 @@ fn a_pod_that_comes_costs_no_rule_and_no_look_at_other_nodes() {
 }
 
 #[test]
-fn rules_beyond_the_most_allow_nothing_and_keep_nobody_from_being_programmed() {
+fn rules_over_limit_are_dropped_without_blocking_other_updates() {
     let mut lan = Lan::new();
     let ports: Vec<_> =
         (1..=RULES_MAX + 1).map(|port| json!({"protocol": "UDP", "port": port})).collect();
@@ -189,7 +189,7 @@ fn rules_beyond_the_most_allow_nothing_and_keep_nobody_from_being_programmed() {
 }
 
 #[test]
-fn a_namespace_gets_a_bounded_number_of_sets_and_takes_none_from_another() {
+fn set_limit_is_enforced_per_namespace() {
     let mut lan = Lan::new();
     let policy = |namespace: &str, rules: usize| {
         let rule = |number: usize| json!({"from": named(&format!("other{number}"))});
@@ -200,7 +200,7 @@ fn a_namespace_gets_a_bounded_number_of_sets_and_takes_none_from_another() {
     lan.policies = vec![policy("one", 501), policy("two", 500)];
     let [compiled, _] = lan.program();
     assert_eq!(compiled.cut.iter().collect::<Vec<_>>(), ["one"]);
-    // The first two pods are of the namespace `one`, and have other named ports.
+    // The first two pods are in the namespace `one` and have different named ports.
     let rules = [0, 1, 2].map(|pod| {
         let guard = &compiled.rules.pods[&lan.pods[pod].addresses[0]];
         guard.ingress.as_ref().map(|rules| rules.len())

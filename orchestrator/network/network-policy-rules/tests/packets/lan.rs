@@ -1,8 +1,10 @@
-//! Two nodes with three pods each, and a stranger who routes to all of them.
+//! Test network: two nodes with three pods each, and an external host with routes to all of them.
 //!
 //! ```text
-//!  stranger 192.0.2.2 ── 192.0.2.1 n0 10.77.0.1 ── 10.77.0.2 n1        pods 10.244.<node>.2 to .4; each address has a twin in IPv6
+//! external 192.0.2.2 ── 192.0.2.1 n0 10.77.0.1 ── 10.77.0.2 n1
 //! ```
+//!
+//! Pods use `10.244.<node>.2` to `.4`. Each address has a derived IPv6 address.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,11 +32,11 @@ use crate::namespace::{LIMIT, Namespace, route_packets};
 pub(crate) const GATEWAY_USER: u32 = 65_480;
 pub(crate) const DNS: [u8; 4] = [10, 96, 0, 10];
 pub(crate) const STRANGER: [u8; 4] = [192, 0, 2, 2];
-/// The first node, as the stranger sees it.
+/// The first node's address on the link to the external host.
 pub(crate) const DOOR: [u8; 4] = [192, 0, 2, 1];
 pub(crate) const API_PORT: u16 = 6443;
 
-/// An address and its twin.
+/// Returns an IPv4 address and its derived IPv6 address.
 pub(crate) fn both(ipv4: [u8; 4]) -> [IpAddr; 2] {
     [
         ipv4.into(),
@@ -85,7 +87,7 @@ impl Node {
             dns: (it == 0).then_some(DNS.into()),
         };
         let (dataplane, filter) = namespace.run(|| {
-            // Not every kernel that tests run on has dummies; any link of the right name will do.
+            // Some test kernels lack dummy interfaces. Any interface with the right name works.
             let own = File::open("/proc/thread-self/ns/net").expect("this namespace");
             let mut netlink = Netlink::open().expect("rtnetlink");
             netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
@@ -104,13 +106,13 @@ impl Node {
         Self { namespace, dataplane, surroundings, filter, compiler: Compiler::default() }
     }
 
-    /// Forgets all, as a new process has.
+    /// Drops all in-memory state, as a process restart would.
     pub(crate) fn restart(&mut self) {
         self.filter = self.namespace.run(PolicyFilter::open).expect("a filter");
         self.compiler = Compiler::default();
     }
 
-    /// Whether the filter tells of a packet that it has dropped.
+    /// Returns whether the firewall reports a matching dropped packet.
     pub(crate) fn has_dropped(
         &self,
         from: IpAddr,
@@ -130,7 +132,7 @@ impl Node {
 
 pub(crate) struct Lan {
     pub(crate) nodes: [Node; 2],
-    /// 0 to 2 on the first node, 3 to 5 on the second.
+    /// Pods 0 to 2 are on the first node, 3 to 5 on the second.
     pub(crate) pods: Vec<Pod>,
     pub(crate) stranger: Namespace,
     pub(crate) namespaces: ByName<Labels>,
@@ -139,9 +141,9 @@ pub(crate) struct Lan {
 }
 
 impl Lan {
-    /// Without policies, and with filters that know all pods.
+    /// Creates the network with no policies and with all pods known to the firewalls.
     pub(crate) fn new() -> Self {
-        // What is sent from one processor is delivered in order, see `settle`; threads inherit it.
+        // Pin to one CPU so that packets are delivered in order (see `settle`). Threads inherit the affinity.
         let mut processors = rustix::thread::CpuSet::new();
         processors.set(rustix::thread::sched_getcpu());
         rustix::thread::sched_setaffinity(None, &processors).expect("one processor");
@@ -179,7 +181,7 @@ impl Lan {
         lan
     }
 
-    /// Connects a pod at the addresses of this number, and tells no filter.
+    /// Connects a pod with the addresses for this index, without updating the firewalls.
     pub(crate) fn start(&mut self, number: usize, uid: &str) -> Pod {
         let (node, namespace) = (number / 3, Namespace::new());
         let addresses = both([10, 244, node as u8, 2 + number as u8 % 3]);
@@ -195,7 +197,7 @@ impl Lan {
         Pod { namespace, addresses, object, node }
     }
 
-    /// Disconnects one, and tells no filter.
+    /// Disconnects a pod without updating the firewalls.
     pub(crate) fn stop(&mut self, number: usize) {
         let pod = &self.pods[number];
         let Node { namespace, dataplane, .. } = &mut self.nodes[pod.node];
@@ -204,14 +206,14 @@ impl Lan {
             .expect("detach");
     }
 
-    /// One policy in the namespace `one`, in the place of all.
+    /// Replaces all policies with a single policy in the namespace `one`.
     pub(crate) fn enforce(&mut self, spec: &Value) {
         self.policies =
             vec![json!({"metadata": {"namespace": "one", "name": "only"}, "spec": spec})];
         self.program();
     }
 
-    /// Does what the leader does, and then what the nodes do.
+    /// Computes the PodRosters as the leader would, then programs the nodes.
     pub(crate) fn program(&mut self) -> [CompiledRules; 2] {
         let typed: Vec<_> = self
             .policies
@@ -241,7 +243,7 @@ impl Lan {
         self.program_nodes()
     }
 
-    /// The nodes alone, with the rosters that they have.
+    /// Programs the nodes with the existing PodRosters.
     pub(crate) fn program_nodes(&mut self) -> [CompiledRules; 2] {
         let policies = self.policies.iter().map(Policy::of);
         let policies = policies
@@ -280,7 +282,7 @@ impl Lan {
         })
     }
 
-    /// Returns when what was sent before has arrived or was dropped: packets that no filter minds have gone the longest way, and back.
+    /// Waits until all earlier packets are delivered or dropped, by sending unfiltered packets on a round trip over the longest path.
     pub(crate) fn settle(&self) {
         let (near, far) = (listen(&self.stranger, 0), listen(&self.nodes[1].namespace, 0));
         let port = far.local_addr().expect("its port").port();
@@ -292,13 +294,13 @@ impl Lan {
         }
     }
 
-    /// Gives the stranger one more address.
+    /// Adds an address to the external host.
     pub(crate) fn give_stranger(&self, address: IpAddr) {
         self.stranger.run(|| configure("door", &[Cidr::new(address, 128)]));
         self.await_address(&self.stranger, address);
     }
 
-    /// Returns when a namespace is reached by an address that it was given: the kernel takes one of IPv6 into use later.
+    /// Waits until a newly assigned address is reachable. The kernel activates IPv6 addresses asynchronously.
     fn await_address(&self, of: &Namespace, address: IpAddr) {
         let began = Instant::now();
         while !self.passes(of, of, address, 7) {
@@ -306,7 +308,7 @@ impl Lan {
         }
     }
 
-    /// Whether a datagram comes through.
+    /// Returns whether a datagram is delivered.
     pub(crate) fn passes(
         &self,
         from: &Namespace,
@@ -319,14 +321,14 @@ impl Lan {
         !self.arrived(&server).is_empty()
     }
 
-    /// Who has sent a socket something.
+    /// Waits for packets in flight, then returns the source addresses that the socket received from.
     pub(crate) fn arrived(&self, socket: &UdpSocket) -> Vec<IpAddr> {
         self.settle();
         senders(socket)
     }
 }
 
-/// For datagrams of both families.
+/// Binds a dual-stack UDP socket.
 pub(crate) fn listen(at: &Namespace, port: u16) -> UdpSocket {
     let socket = at.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).expect("bind");
     socket.set_read_timeout(Some(LIMIT)).expect("a limit");
@@ -337,7 +339,7 @@ pub(crate) fn send(socket: &UdpSocket, address: IpAddr, port: u16) {
     socket.send_to(&[0], (address, port)).expect("send");
 }
 
-/// Of the datagrams that wait.
+/// Returns the source addresses of the queued datagrams.
 pub(crate) fn senders(socket: &UdpSocket) -> Vec<IpAddr> {
     socket.set_nonblocking(true).expect("without waiting");
     let next = || match socket.recv_from(&mut [0]) {
@@ -358,7 +360,7 @@ fn router() -> Namespace {
     namespace
 }
 
-/// Brings a link of the calling thread's namespace up, with more addresses.
+/// Brings up an interface in the calling thread's network namespace and adds addresses to it.
 pub(crate) fn configure(link: &str, addresses: &[Cidr]) {
     let mut netlink = Netlink::open().expect("rtnetlink");
     let index = netlink.link(link).expect("links").expect(link).index;

@@ -1,4 +1,4 @@
-//! From NetworkPolicies to packets: two nodes with pods in namespaces of the real kernel, in both families.
+//! Packet-level NetworkPolicy tests: two dual-stack nodes with pods in real kernel network namespaces.
 
 mod changes;
 mod lan;

@@ -1,7 +1,8 @@
-//! Policies drawn by chance: every pod tries every other, a stranger and a node, at each port, by each protocol, in both families.
+//! Connectivity matrix for random NetworkPolicies. Every pod probes every other pod, an external host and a node, on each port, protocol
+//! and IP family.
 //!
-//! One matrix follows the other on the same nodes, and datagrams keep their ports: so every change between two is tried as well, and
-//! what an earlier one has let through.
+//! Matrices run consecutively on the same nodes with fixed datagram ports, which also tests policy transitions and flows that an earlier
+//! policy allowed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -16,20 +17,20 @@ use crate::lan::{Lan, STRANGER, both, listen, machine, send, senders};
 use crate::model::{PORTS, PROTOCOLS, PolicyModel, namespace_of};
 use crate::namespace::Namespace;
 
-/// In the gate; `PODIUM_MATRICES` asks for so many others.
+/// The number of matrices in CI. Set `PODIUM_MATRICES` to run that many with other seeds.
 const MATRICES: u64 = 12;
 const CLIENT_PORT: u16 = 40_000;
 
-/// A server's address, the place of a protocol in [`PROTOCOLS`], and a port.
+/// A server address, an index into [`PROTOCOLS`], and a port.
 type Target = (IpAddr, usize, u16);
 
-/// One who listens everywhere, and can send.
+/// A host that listens on all test ports and can send probes.
 struct Host {
     addresses: [IpAddr; 2],
     streams: [TcpListener; 3],
     datagrams: [UdpSocket; 3],
     client: UdpSocket,
-    /// Raw, one for each family: a kernel need not speak SCTP to filter it.
+    /// One raw socket per IP family, since a kernel can filter SCTP without implementing it.
     sctp: [OwnedFd; 2],
 }
 
@@ -52,7 +53,7 @@ impl Host {
         }
     }
 
-    /// Begins a connection; one of TCP goes on as long as what this gives is kept. Called inside the host's namespace.
+    /// Starts a connection. A TCP attempt continues while the returned socket is open. Call inside the host's network namespace.
     fn knock(&self, (address, protocol, port): Target) -> Option<OwnedFd> {
         match PROTOCOLS[protocol] {
             "TCP" => {
@@ -79,7 +80,7 @@ impl Host {
         None
     }
 
-    /// Where it was reached since the last time.
+    /// Returns this host's targets that were reached since the previous call.
     fn reached(&self) -> Vec<Target> {
         let at = |from: IpAddr| self.addresses[usize::from(from.to_canonical().is_ipv6())];
         let mut reached = Vec::new();
@@ -90,7 +91,7 @@ impl Host {
                 senders(&self.datagrams[index]).into_iter().map(|from| (at(from), 1, port)),
             );
         }
-        // In IPv4, its header comes along.
+        // Raw IPv4 sockets include the IP header.
         for ((socket, address), header) in self.sctp.iter().zip(self.addresses).zip([20, 0]) {
             let mut packet = [0; 128];
             while rustix::net::recv(socket, &mut packet[..], RecvFlags::empty()).is_ok() {
@@ -119,7 +120,7 @@ fn init(port: u16) -> Vec<u8> {
     packet
 }
 
-/// What `podium path` would say.
+/// The verdict that `podium path` would report.
 fn verdict(
     lan: &Lan,
     policies: &[Policy],
@@ -137,7 +138,7 @@ fn verdict(
     judge(policies, &party(client), &party(server), protocol, port).passes()
 }
 
-/// Gives how many connections were allowed, and how many were not.
+/// Probes all pairs and returns the numbers of allowed and denied connections.
 fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize, usize) {
     let policies: Vec<_> = lan.policies.iter().map(Policy::of).collect();
     let each =
@@ -151,7 +152,7 @@ fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize,
         let expected: BTreeSet<Target> = targets.iter().copied().filter(allowed).collect();
         let under_way: Vec<_> =
             pod.namespace.run(|| targets.iter().map(|it| host.knock(*it)).collect());
-        // A handshake is three ways.
+        // Wait for the three-way handshake.
         (0..3).for_each(|_| lan.settle());
         drop(under_way);
         let reached: BTreeSet<Target> = hosts.iter().flat_map(Host::reached).collect();
@@ -176,7 +177,7 @@ fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize,
 }
 
 #[test]
-fn all_pairs_of_pods_do_what_a_model_of_the_policies_says() {
+fn pod_connectivity_matches_network_policy_model() {
     let seeds = match std::env::var("PODIUM_MATRICES") {
         Ok(count) => {
             let first = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_secs() * 1_000_000;

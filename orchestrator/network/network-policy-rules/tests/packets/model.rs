@@ -1,19 +1,19 @@
-//! Policies drawn from a seed, and what Kubernetes' documentation says of them. Nothing of Podium is used here: it is what Podium is
-//! compared with, in namespaces and on machines.
+//! NetworkPolicy reference model: seeded random policies, evaluated according to the Kubernetes documentation. It uses no Podium code,
+//! because it is the oracle for tests in network namespaces and on machines.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-/// Where pods listen.
+/// The ports that pods listen on.
 pub(crate) const PORTS: [u16; 3] = [80, 81, 90];
 pub(crate) const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
 pub(crate) const NAMESPACES: [&str; 3] = ["one", "two", "three"];
-/// Of labels.
+/// Label keys.
 pub(crate) const KEYS: [&str; 2] = ["app", "tier"];
 const VALUES: [&str; 2] = ["a", "b"];
-/// Of ports, one for each protocol.
+/// Port names, one per protocol.
 const NAMES: [&str; 3] = ["web", "feed", "calls"];
 
 type Labels = BTreeMap<&'static str, &'static str>;
@@ -116,7 +116,7 @@ impl Selector {
     }
 }
 
-/// An address, and how many of its last bits may be others.
+/// A CIDR block: an address and the number of host bits.
 #[derive(Clone, Copy)]
 struct Block(IpAddr, u32);
 
@@ -144,7 +144,7 @@ impl Block {
 }
 
 enum Peer {
-    /// Selectors of namespaces, and of pods.
+    /// A namespace selector and a pod selector.
     Pods(Option<Selector>, Option<Selector>),
     Block(Block, Vec<Block>),
 }
@@ -159,7 +159,7 @@ enum Port {
 
 struct Rule {
     peers: Vec<Peer>,
-    /// With the place of the protocol in [`PROTOCOLS`].
+    /// Each port with its index into [`PROTOCOLS`].
     ports: Vec<(usize, Port)>,
 }
 
@@ -195,7 +195,7 @@ struct Policy {
     namespace: &'static str,
     pods: Selector,
     types: &'static [&'static str],
-    /// Both are written, whichever `types` has.
+    /// Both rule lists are serialized, regardless of `types`.
     ingress: Vec<Rule>,
     egress: Vec<Rule>,
 }
@@ -205,7 +205,7 @@ pub(crate) fn namespace_of(pod: usize) -> &'static str {
     NAMESPACES[[0, 0, 1, 0, 1, 2][pod % 6]]
 }
 
-/// The ports of its container: each pod has other numbers for the names, and some lack one.
+/// A pod's container ports. The names map to different numbers in each pod, and some pods lack one.
 pub(crate) fn ports_of(pod: usize) -> Value {
     let port = |it: usize| {
         Some(
@@ -228,7 +228,7 @@ pub(crate) struct PolicyModel {
 }
 
 impl PolicyModel {
-    /// For pods with these addresses. Blocks are drawn around those, and around `others`.
+    /// Generates a model for pods with these addresses. IP blocks are chosen around those addresses and `others`.
     pub(crate) fn draw(seed: u64, addresses: &[Vec<IpAddr>], others: &[IpAddr]) -> Self {
         let mut dice = Rng(seed);
         let all = [&addresses.concat(), others].concat();
@@ -247,7 +247,7 @@ impl PolicyModel {
         }
     }
 
-    /// As objects of the API, named `p0`, `p1`, ….
+    /// Returns the policies as API objects named `p0`, `p1`, ….
     pub(crate) fn policies(&self) -> Vec<Value> {
         let rules =
             |rules: &[Rule], peers| rules.iter().map(|it| it.json(peers)).collect::<Value>();
@@ -262,7 +262,7 @@ impl PolicyModel {
         self.policies.iter().enumerate().map(object).collect()
     }
 
-    /// Whether a connection is opened; the protocol by its place in [`PROTOCOLS`].
+    /// Returns whether a connection is allowed. The protocol is an index into [`PROTOCOLS`].
     pub(crate) fn allows(
         &self,
         client: IpAddr,

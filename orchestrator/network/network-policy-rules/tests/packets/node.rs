@@ -1,4 +1,4 @@
-//! The node's own filter, and what policies mean for the node itself.
+//! Tests of the node firewall, and of how NetworkPolicies apply to the node itself.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::namespace::Namespace;
 
 const SERVICE: [u8; 4] = [10, 96, 0, 50];
 
-/// Whether a connection of TCP is made.
+/// Returns whether a TCP connection is established.
 fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> bool {
     let listener =
         to.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, server.port()))).expect("listen");
@@ -33,7 +33,7 @@ fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> 
     listener.accept().is_ok()
 }
 
-/// The first node leads port 80 of these addresses to the first pod.
+/// Makes the first node forward port 80 of these addresses to the first pod.
 fn publish(lan: &mut Lan, addresses: &[[u8; 4]]) {
     let row = |(address, pod): (IpAddr, IpAddr)| {
         (
@@ -55,7 +55,7 @@ fn egress(rules: &Value) -> Value {
 }
 
 #[test]
-fn a_stranger_reaches_published_ports_and_no_address_of_a_pod_or_service() {
+fn external_host_reaches_published_ports_but_no_pod_or_cluster_ip() {
     let mut lan = Lan::new();
     publish(&mut lan, &[SERVICE, DOOR]);
     let reaches =
@@ -68,13 +68,13 @@ fn a_stranger_reaches_published_ports_and_no_address_of_a_pod_or_service() {
         assert!(reaches(&lan, both(DOOR)[family]));
     }
     assert!(!lan.passes(&lan.stranger, &lan.nodes[0].namespace, DNS.into(), 53));
-    // Policies see who has come by a published port.
+    // Policies see the original source address of traffic to a published port.
     lan.enforce(&only_from(&json!([{"ipBlock": {"cidr": "192.0.2.0/24"}}])));
     assert_eq!(both(DOOR).map(|it| reaches(&lan, it)), [true, false]);
 }
 
 #[test]
-fn policies_judge_the_endpoint_of_a_service_and_keep_no_pod_from_itself() {
+fn policies_apply_to_service_endpoints_and_allow_hairpin_traffic() {
     let mut lan = Lan::new();
     publish(&mut lan, &[SERVICE]);
     lan.enforce(&only_from(&named("pod1")));
@@ -86,7 +86,7 @@ fn policies_judge_the_endpoint_of_a_service_and_keep_no_pod_from_itself() {
 }
 
 #[test]
-fn a_pod_sends_from_its_own_address_only() {
+fn pod_cannot_spoof_its_source_address() {
     let lan = Lan::new();
     let (liar, server) = (&lan.pods[2].namespace, listen(&lan.pods[0].namespace, 80));
     for (stolen, to) in [lan.pods[1].addresses, both([198, 51, 100, 1])]
@@ -102,13 +102,13 @@ fn a_pod_sends_from_its_own_address_only() {
 }
 
 #[test]
-fn vxlan_is_taken_from_nodes_alone_and_pods_from_no_other_link() {
+fn vxlan_is_accepted_only_from_nodes_and_pod_traffic_only_via_tunnel() {
     let mut lan = Lan::new();
     lan.nodes.iter_mut().for_each(|node| node.surroundings.overlay = OverlayMode::Vxlan);
     lan.program();
     let node = &lan.nodes[0].namespace;
     for address in both(machine(0)) {
-        // The last one's packets would come with its node's address.
+        // The last sender's packets would arrive with its node's address.
         let senders = [
             &lan.nodes[1].namespace,
             &lan.stranger,
@@ -129,9 +129,9 @@ fn vxlan_is_taken_from_nodes_alone_and_pods_from_no_other_link() {
 }
 
 #[test]
-fn what_is_for_pods_goes_by_the_tunnel_alone_and_the_tunnel_not_through_itself() {
+fn pod_traffic_uses_only_the_tunnel_and_tunnel_does_not_loop() {
     let mut lan = Lan::new();
-    // Its routes stay those of the LAN, as a stranger's advertisement would make them.
+    // The node keeps its LAN routes, as it would after a rogue route advertisement.
     lan.nodes[0].surroundings.overlay = OverlayMode::Vxlan;
     lan.program();
     let (node, near, far) = (&lan.nodes[0].namespace, &lan.pods[0], &lan.pods[3]);
@@ -140,13 +140,13 @@ fn what_is_for_pods_goes_by_the_tunnel_alone_and_the_tunnel_not_through_itself()
     }
     for address in near.addresses {
         assert!(lan.passes(node, &near.namespace, address, 80));
-        // What the sender's own kernel drops is an error to it.
+        // A packet dropped by the local kernel makes the send fail.
         assert!(listen(node, VXLAN_PORT).send_to(&[0], (address, 80)).is_err());
     }
 }
 
 #[test]
-fn metadata_services_are_for_nodes_and_for_namespaces_that_are_labelled() {
+fn cloud_metadata_is_limited_to_nodes_and_labelled_namespaces() {
     let mut lan = Lan::new();
     for service in ["169.254.169.254", "fd00:ec2::254"] {
         let service: IpAddr = service.parse().expect("an address");
@@ -167,7 +167,7 @@ fn metadata_services_are_for_nodes_and_for_namespaces_that_are_labelled() {
 }
 
 #[test]
-fn copies_of_volumes_are_reached_by_nodes_and_by_no_pod() {
+fn volume_replicas_are_reachable_from_nodes_but_not_pods() {
     let lan = Lan::new();
     let (pod, other) = (&lan.pods[0], &lan.pods[2]);
     for (number, node) in lan.nodes.iter().enumerate() {
@@ -180,7 +180,7 @@ fn copies_of_volumes_are_reached_by_nodes_and_by_no_pod() {
 }
 
 #[test]
-fn the_usual_rules_for_names_and_for_the_api_mean_the_node_itself() {
+fn standard_dns_and_api_egress_rules_allow_the_local_node() {
     let mut lan = Lan::new();
     let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
     let kube_dns = json!({"namespaceSelector": system, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
@@ -211,7 +211,7 @@ fn the_usual_rules_for_names_and_for_the_api_mean_the_node_itself() {
 }
 
 #[test]
-fn its_own_node_reaches_a_pod_and_gateways_do_as_pods_of_kube_system() {
+fn local_node_bypasses_policy_and_gateway_counts_as_kube_system_pod() {
     let mut lan = Lan::new();
     lan.enforce(&json!({"policyTypes": ["Ingress", "Egress"]}));
     let pod = |lan: &Lan, from: usize| {
@@ -227,7 +227,7 @@ fn its_own_node_reaches_a_pod_and_gateways_do_as_pods_of_kube_system() {
                 rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(GATEWAY_USER))
                     .expect("another user");
                 let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).expect("bind");
-                // What the sender's own kernel drops is an error to it.
+                // A packet dropped by the local kernel makes the send fail.
                 lan.pods[0]
                     .addresses
                     .into_iter()

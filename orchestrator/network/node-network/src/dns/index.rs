@@ -1,4 +1,4 @@
-//! Services and EndpointSlices, as far as they make names: pure. No more of them is read, and no more kept.
+//! Index of Services and EndpointSlices for DNS. Decodes and keeps only the fields that records need. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,19 +7,18 @@ use podium_dns::{Backend, Port, Service, ServiceKind};
 use podium_uplink::informer::{Id, InformerEvent, with_gone};
 use serde::Deserialize;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct DnsIndex {
-    /// What each service stands for, and its ports.
+    /// The kind and ports of each Service.
     services: BTreeMap<Id, (ServiceKind, Vec<Port>)>,
     /// The ready endpoints, by their service and the name of their slice.
     backends: BTreeMap<(Id, String), Vec<Backend>>,
-    /// Which service a slice belongs to.
+    /// The Service that owns each EndpointSlice.
     owners: BTreeMap<Id, String>,
 }
 
 impl DnsIndex {
-    /// Returns the services whose names may have changed.
+    /// Returns the Services whose DNS records may have changed.
     pub(super) fn take_services(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, service) in with_gone::<StoredService>(news, self.services.keys()) {
@@ -32,7 +31,7 @@ impl DnsIndex {
         touched
     }
 
-    /// Returns the services whose names may have changed.
+    /// Returns the Services whose DNS records may have changed.
     pub(super) fn take_slices(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, slice) in with_gone::<StoredSlice>(news, self.owners.keys()) {
@@ -51,7 +50,7 @@ impl DnsIndex {
         touched
     }
 
-    /// `None`: there is no such service.
+    /// Returns a Service's DNS data, or `None` if the Service does not exist.
     pub(super) fn names(&self, id: &Id) -> Option<Service> {
         let (kind, ports) = self.services.get(id)?.clone();
         let slices = self.backends.range((id.clone(), String::new())..);
@@ -149,7 +148,8 @@ impl StoredSlice {
         self.metadata.labels.as_ref()?.service.clone()
     }
 
-    /// Unknown counts as ready (discovery/v1, EndpointConditions); so are all of a service that publishes those that are not.
+    /// Returns the ready endpoints. Unknown readiness counts as ready (discovery/v1, EndpointConditions), as do all endpoints of a Service
+    /// with publishNotReadyAddresses.
     fn ready(&self) -> Vec<Backend> {
         let ports: Arc<[Port]> = self.ports.iter().flatten().filter_map(StoredPort::read).collect();
         let mut backends = Vec::new();

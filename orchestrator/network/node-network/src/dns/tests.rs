@@ -1,4 +1,4 @@
-//! From objects in a store to what a resolver finds that searches as a pod's does.
+//! Cluster DNS tests, from stored objects to lookups by a resolver with a pod's search path.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,7 +21,7 @@ struct Node {
     store: Arc<EphemeralStore>,
     writes: AtomicU64,
     address: SocketAddr,
-    /// By UDP, and by TCP.
+    /// One UDP resolver and one TCP resolver.
     resolvers: [TokioResolver; 2],
 }
 
@@ -32,7 +32,7 @@ impl Node {
         let pods = "10.244.0.0/16".parse().expect("a range");
         tokio::spawn(keep(store.clone(), names.clone(), pods, watch::channel(Vec::new()).1));
         let address = loop {
-            // The same number must be free for UDP and TCP.
+            // The same port must be free for UDP and TCP.
             let free = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
             let address = free.and_then(|socket| socket.local_addr()).expect("a free port");
             if let Ok(server) = Server::bind(&[address], names.clone()).await {
@@ -45,7 +45,7 @@ impl Node {
         Self { store, writes: AtomicU64::new(1), address, resolvers }
     }
 
-    /// Null deletes it.
+    /// Writes an object, or deletes it if the value is null.
     async fn put(&self, resource: GroupResource, namespace: &str, name: &str, object: Value) {
         let key = ObjectKey::new(resource, namespace, name).storage_key().into();
         let operations = vec![match object {
@@ -68,7 +68,7 @@ impl Node {
         self.put(resources::ENDPOINT_SLICES, "shop", name, slice).await;
     }
 
-    /// Waits until the answer is this: the data of its records in order, or its code.
+    /// Waits until a lookup returns the expected sorted record data or response code.
     async fn finds(&self, name: &str, kind: RecordType, expected: &[&str]) {
         let deadline = Instant::now() + PATIENCE;
         for resolver in &self.resolvers {
@@ -113,7 +113,7 @@ async fn look_up(resolver: &TokioResolver, name: &str, kind: RecordType) -> Vec<
 }
 
 #[tokio::test]
-async fn services_are_found_by_whole_and_partial_names_with_ports_and_ways_back() {
+async fn services_resolve_by_fqdn_and_short_name_with_srv_and_ptr() {
     let node = Node::start(DOMAIN).await;
     node.service("web", json!({"clusterIP": "10.96.0.7", "clusterIPs": ["10.96.0.7", "fd00::7"]}))
         .await;
@@ -141,7 +141,7 @@ async fn services_are_found_by_whole_and_partial_names_with_ports_and_ways_back(
 }
 
 #[tokio::test]
-async fn ready_pods_are_found_by_hostname_and_subdomain() {
+async fn ready_pods_resolve_by_hostname_and_subdomain() {
     let node = Node::start(DOMAIN).await;
     let pod = |number: u8, ready: bool| json!([{"addresses": [format!("10.244.0.{number}")], "hostname": format!("db-{number}"), "conditions": {"ready": ready}}]);
     node.slice("one", "db", pod(1, true)).await;
@@ -158,7 +158,7 @@ async fn ready_pods_are_found_by_hostname_and_subdomain() {
 }
 
 #[tokio::test]
-async fn an_external_name_follows_its_changes_and_becomes_an_address() {
+async fn external_name_tracks_updates_and_conversion_to_cluster_ip() {
     let node = Node::start(DOMAIN).await;
     for name in ["foo.example.com", "bar.example.com"] {
         node.service("out", json!({"type": "ExternalName", "externalName": name})).await;
@@ -169,7 +169,7 @@ async fn an_external_name_follows_its_changes_and_becomes_an_address() {
 }
 
 #[tokio::test]
-async fn a_stub_domain_counts_for_as_long_as_it_is_there() {
+async fn stub_domain_applies_until_deleted() {
     let (node, corp) = (Node::start(DOMAIN).await, Node::start("corp").await);
     corp.service("www", json!({"clusterIP": "192.0.2.1"})).await;
     let alias = json!({"type": "ExternalName", "externalName": "www.shop.svc.corp"});
@@ -183,7 +183,7 @@ async fn a_stub_domain_counts_for_as_long_as_it_is_there() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_been_told_nothing_denies_no_name() {
+async fn unsynced_node_returns_servfail_instead_of_nxdomain() {
     let node = Node::start(DOMAIN).await;
     node.finds("db.shop.svc.cluster.local.", A, &["Server Failure"]).await;
     node.service("web", json!({"clusterIP": "10.96.0.7"})).await;

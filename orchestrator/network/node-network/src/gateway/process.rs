@@ -1,6 +1,6 @@
-//! The process `node gateway`, as the node keeps it: there while the table has a port, and started again when it ends or hangs.
+//! Supervisor of the `node gateway` process. Runs it while the route table has a port, and restarts it if it exits or hangs.
 //!
-//! It outlives the node. The next one takes it over with all its connections.
+//! The gateway outlives the node process. The next node process adopts it with its connections intact.
 
 use std::io;
 use std::path::Path;
@@ -19,10 +19,10 @@ use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
 
 const SOCKET: &str = "/run/podium/gateway.sock";
-/// Between two starts, so that one that ends at once does not take the machine's time.
+/// Minimum interval between starts, so that a crash loop does not hog the CPU.
 const START_PAUSE: Duration = Duration::from_secs(1);
 
-/// What this program does as that process.
+/// The entry point of the gateway process.
 pub fn serve() -> ExitCode {
     let socket = std::env::args().nth(2).unwrap_or_else(|| SOCKET.to_owned());
     match podium_gateway::process::run(Path::new(&socket), GATEWAY_USER_ID) {
@@ -34,7 +34,7 @@ pub fn serve() -> ExitCode {
     }
 }
 
-/// What it says of itself; nothing, if it does not run.
+/// Sends a control request to the gateway process. Returns an empty string if it is not running.
 pub async fn ask(order: &ControlRequest) -> io::Result<String> {
     match ControlClient::find(Path::new(SOCKET)).await {
         Some(mut remote) => remote.ask(order).await,
@@ -42,34 +42,34 @@ pub async fn ask(order: &ControlRequest) -> io::Result<String> {
     }
 }
 
-/// See the module.
+/// Supervises the gateway process.
 pub struct Process {
     node: String,
-    /// For Events.
+    /// Used to record Events.
     client: SharedClient,
     clock: Arc<dyn Clock>,
     remote: Option<ControlClient>,
-    /// What it is to have; none before that is known.
+    /// The desired route table; `None` until it is known.
     table: Option<Table>,
     endpoints: Endpoints,
     may_start: Instant,
-    /// What was wrong last.
+    /// The last reported error.
     trouble: String,
 }
 
 impl Process {
-    /// Of the node of this name.
+    /// Creates the supervisor for the named node.
     pub fn new(node: String, client: SharedClient, clock: Arc<dyn Clock>) -> Self {
         let (endpoints, may_start, trouble) = (Endpoints::new(), Instant::now(), String::new());
         Self { node, client, clock, remote: None, table: None, endpoints, may_start, trouble }
     }
 
-    /// Takes over the one that an earlier node has left.
+    /// Adopts a gateway left running by a previous node process.
     pub(super) async fn adopt(&mut self) {
         self.remote = ControlClient::find(Path::new(SOCKET)).await;
     }
 
-    /// When it returns, no process serves by anything older.
+    /// Applies a route table and endpoints. On return, no process serves an older configuration.
     pub(super) async fn serve(&mut self, table: Table, endpoints: Endpoints) {
         if self.table.as_ref() == Some(&table) {
             return self.place(endpoints).await;
@@ -81,7 +81,7 @@ impl Process {
         }
     }
 
-    /// The same of some backends.
+    /// Updates the endpoints of some backends. On return, no process uses the old ones.
     pub(super) async fn place(&mut self, mut endpoints: Endpoints) {
         endpoints.retain(|name, addresses| self.endpoints.get(name) != Some(addresses));
         if !endpoints.is_empty() {
@@ -94,11 +94,11 @@ impl Process {
         self.table.as_ref().is_some_and(|table| !table.ports.is_empty())
     }
 
-    /// Returns when it is to be started. Safe to cancel.
+    /// Waits until the process needs to be started. Cancel-safe.
     pub(super) async fn is_missing(&mut self) {
         if let Some(remote) = &mut self.remote {
             remote.ended().await;
-            self.give_up("its process has ended, and is started again".to_owned());
+            self.give_up("process exited; restarting it".to_owned());
         }
         if !self.is_wanted() {
             return std::future::pending().await;
@@ -106,14 +106,14 @@ impl Process {
         sleep_until(self.may_start).await;
     }
 
-    /// Starts it, and gives it all that it is to have.
+    /// Starts the process and sends it the full configuration.
     pub(super) async fn revive(&mut self) {
         self.may_start = Instant::now().saturating_add(START_PAUSE);
         let started =
             async { ControlClient::start(&std::env::current_exe()?, Path::new(SOCKET)).await };
         match started.await {
             Ok(remote) => self.remote = Some(remote),
-            Err(error) => return self.complain(format!("its process does not start: {error}")),
+            Err(error) => return self.complain(format!("cannot start process: {error}")),
         }
         self.tell(ControlRequest::Serve(
             self.table.clone().unwrap_or_default(),
@@ -126,7 +126,7 @@ impl Process {
         let Some(remote) = &mut self.remote else { return };
         match remote.ask(&order).await {
             Ok(troubles) => self.complain(troubles.chars().take(512).collect()),
-            Err(error) => self.give_up(format!("its process does not answer: {error}")),
+            Err(error) => self.give_up(format!("process is not responding: {error}")),
         }
     }
 
@@ -137,11 +137,11 @@ impl Process {
         self.complain(why);
     }
 
-    /// In the log and as an Event of the Node, if it is news.
+    /// Logs an error and records a Node Event, unless it repeats the previous error.
     fn complain(&mut self, trouble: String) {
         let is_news = std::mem::replace(&mut self.trouble, trouble) != self.trouble;
         if is_news && !self.trouble.is_empty() {
-            let message = format!("the gateway: {}", self.trouble);
+            let message = format!("gateway: {}", self.trouble);
             tracing::warn!("{message}");
             let notice =
                 events::node_notice(&self.node, Severity::Warning, "GatewayFailed", message);

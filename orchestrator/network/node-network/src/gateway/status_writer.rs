@@ -1,4 +1,4 @@
-//! What the member that leads writes for Ingresses and Gateways. Nobody waits for it: a newer plan takes the place of one that is not begun.
+//! Status writer for Ingresses and Gateways, run by the leader. It never blocks callers: a newer plan replaces one that has not started.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use podium_gateway_routes::Plan;
 use podium_node_common::events;
 use tokio::sync::{Notify, watch};
 
-/// After a write that was refused: what stands in its way is a webhook or a full store, and neither mends faster.
+/// Retry delay after a rejected write. The cause is a webhook or a full store, and neither recovers faster.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// See the module. Clones are the same.
+/// A handle to the status writer task. Clones share the task.
 #[derive(Clone)]
 pub struct Leader {
     plans: watch::Sender<Arc<Plan>>,
@@ -20,7 +20,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Starts the task that writes.
+    /// Starts the writer task.
     pub fn start(pipeline: Pipeline, client: SharedClient) -> Self {
         let (plans, planned) = watch::channel(Arc::default());
         let failed = Arc::<Notify>::default();
@@ -32,7 +32,7 @@ impl Leader {
         self.plans.send_replace(Arc::new(plan));
     }
 
-    /// Returns when a plan is to be made again, as the last could not be written.
+    /// Waits until a new plan is needed because writing the last one failed.
     pub(super) async fn has_failed(&self) {
         self.failed.notified().await;
     }
@@ -57,11 +57,11 @@ async fn write(
         }
         let plan = Arc::clone(&plans.borrow_and_update());
         let made = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
-        // An object that has changed meanwhile brings about another plan by itself.
+        // Ignore conflicts: the concurrent change triggers a new plan.
         let refusal = made.into_iter().filter_map(Result::err).find(|it| it.code != 409);
         is_behind = refusal.is_some();
         if let Some(refusal) = refusal.filter(|refusal| refusal.code != 404) {
-            tracing::warn!("the gateway cannot say how an object stands: {}", refusal.message);
+            tracing::warn!("gateway cannot update an object's status: {}", refusal.message);
         }
         for notice in plan.notices.iter().filter(|notice| !last.notices.contains(notice)) {
             events::record(&client, &**pipeline.clock(), notice).await;

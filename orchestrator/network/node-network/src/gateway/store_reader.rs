@@ -1,4 +1,4 @@
-//! The store as translation reads it, and what it has read: only a change of that can change the table.
+//! Store reader for route translation. Tracks the keys it reads, since only changes to those can affect the route table.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use podium_uplink::informer::InformerEvent;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Keys of the store, whether there was an object or not.
+/// The store keys and prefixes that were read, whether or not an object existed.
 #[derive(Debug, Default)]
 pub(super) struct ReadSet {
     keys: BTreeSet<String>,
@@ -25,7 +25,7 @@ impl ReadSet {
     }
 }
 
-/// See the module.
+/// Reads from a store snapshot and records each access.
 pub(super) struct TrackingReader<'a> {
     view: &'a View,
     slices: Option<&'a Slices>,
@@ -35,7 +35,7 @@ pub(super) struct TrackingReader<'a> {
 }
 
 impl<'a> TrackingReader<'a> {
-    /// A table is made without slices.
+    /// `slices` is not needed for building the route table.
     pub(super) fn new(view: &'a View, slices: Option<&'a Slices>) -> Self {
         Self { view, slices, read: RefCell::default(), hidden: BTreeSet::new() }
     }
@@ -82,7 +82,7 @@ impl Cluster for TrackingReader<'_> {
 pub(super) struct Slices(BTreeMap<ObjectKey, BTreeSet<Arc<str>>>);
 
 impl Slices {
-    /// Gives the Services whose slices have changed, unless all is news.
+    /// Updates the index and returns the Services whose EndpointSlices changed. Returns none after a full relist.
     pub(super) fn observe(&mut self, news: &InformerEvent) -> BTreeSet<ObjectKey> {
         let (prefix, mut touched) = (ObjectKey::prefix(&ENDPOINT_SLICES, None), BTreeSet::new());
         match news {
@@ -138,7 +138,7 @@ mod tests {
     use podium_uplink::informer::Informer;
 
     #[tokio::test]
-    async fn a_slice_is_found_by_the_service_that_it_names_now() {
+    async fn endpoint_slice_is_indexed_by_its_current_service() {
         let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
         let put = async |number, key: &str, value: String| {
             let operations = vec![Operation::Put { key: key.into(), value: value.into() }];
@@ -146,7 +146,7 @@ mod tests {
             let transaction = Transaction { id, guards: Vec::new(), operations };
             store.submit(transaction).await.expect("written");
         };
-        // A follower says nothing of a store that nobody has written to.
+        // An informer emits nothing until the store has been written to.
         put(3, "/other", String::new()).await;
         let (mut all, mut slices) =
             (Informer::new(Arc::clone(&store), String::new()), Slices::default());

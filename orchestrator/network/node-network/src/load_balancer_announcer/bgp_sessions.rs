@@ -1,4 +1,4 @@
-//! This node's sessions: one with each BGPPeer that selects it.
+//! BGP session management: one session for each BGPPeer that selects this node.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,19 +16,19 @@ use tokio::task::JoinHandle;
 
 use super::AssignedAddresses;
 
-/// See the module.
+/// This node's BGP sessions and advertised routes.
 #[derive(Default)]
 pub(super) struct Routers {
     routes: watch::Sender<Routes>,
-    /// By the names of the BGPPeers.
+    /// Keyed by BGPPeer name.
     speakers: BTreeMap<String, Speaker>,
     news: Arc<Notify>,
 }
 
-/// Speaks until it is dropped.
+/// A BGP speaker task, which runs until dropped.
 struct Speaker {
     peer: Peer,
-    /// Why no session stands.
+    /// The reason the session is not established, if any.
     failure: watch::Receiver<Option<String>>,
     task: JoinHandle<Infallible>,
 }
@@ -40,7 +40,8 @@ impl Drop for Speaker {
 }
 
 impl Routers {
-    /// Has all routers told these. A node in doubt may be cut off from the pods, or be all that is left.
+    /// Advertises these addresses to all routers. `last_resort` is for a node without quorum contact, which may be cut off from the pods or
+    /// be the only node left.
     pub(super) fn tell(&self, mine: &AssignedAddresses, last_resort: bool) {
         let routed = mine.iter().filter(|(_, given)| given.announce == AnnounceMode::Bgp);
         let routes = routed.map(|(address, given)| {
@@ -53,7 +54,7 @@ impl Routers {
         }
     }
 
-    /// Begins and ends sessions; those whose peers are as they were go on. `addresses` are the machine's.
+    /// Starts and stops sessions, keeping those whose peer is unchanged. `addresses` are the machine's addresses.
     pub(super) fn follow(
         &mut self,
         peers: &BTreeMap<Id, BgpPeer>,
@@ -81,13 +82,13 @@ impl Routers {
         }
     }
 
-    /// For each BGPPeer why no session stands, if none does.
+    /// Returns each BGPPeer's session error, or `None` if the session is established.
     pub(super) fn sessions(&self) -> BTreeMap<String, Option<String>> {
         let speakers = self.speakers.iter();
         speakers.map(|(name, speaker)| (name.clone(), speaker.failure.borrow().clone())).collect()
     }
 
-    /// Waits until [`Routers::sessions`] may differ. Safe to cancel.
+    /// Waits until [`Routers::sessions`] may have changed. Cancel-safe.
     pub(super) async fn changed(&self) {
         self.news.notified().await;
     }
@@ -105,7 +106,7 @@ fn start(peer: Peer, routes: watch::Receiver<Routes>, news: Arc<Notify>) -> Spea
     Speaker { peer, failure, task: tokio::spawn(speak(peer, routes, report)) }
 }
 
-/// Any number will do that no other speaker has (RFC 6286).
+/// Derives the BGP identifier, which only has to be unique (RFC 6286).
 fn id(address: IpAddr) -> Ipv4Addr {
     match address {
         IpAddr::V4(address) => address,

@@ -1,30 +1,31 @@
-//! Whether this node may believe that the addresses which its copy of the state gives it are still its own. Pure.
+//! Self-fencing for load balancer announcements: decides whether the node may trust its cached address assignments. Does no I/O.
 //!
-//! To hear the voters again is not enough: the copy may be from before another node took over. They have to confirm it.
+//! Regaining contact with the voters is not enough, because the cache may predate a failover. The voters must confirm the assignments.
 
 use std::time::Duration;
 
 use podium_announce::quorum_contact::{ContactTimeouts, QuorumContact};
 use podium_controllers::node_health::Timings;
 
-/// See the module. Times are monotonic, and begin with the process.
+/// Tracks contact with the voter quorum. Times are monotonic and relative to process start.
 pub(super) struct QuorumTracker {
     patience: ContactTimeouts,
-    /// Since when it has not been sure.
+    /// The time since which the assignments have been unconfirmed.
     doubted: Option<Duration>,
     hears_most: bool,
 }
 
 impl QuorumTracker {
-    /// Of a process that has just begun.
+    /// Creates the state for a newly started process.
     pub(super) fn new(timings: Timings) -> Self {
-        // One beat each for the last that was answered, for the look that notices, and to spare.
+        // Allow one heartbeat interval each for the last acknowledged heartbeat, the pass that detects the loss, and a safety margin.
         let pause = timings.silence.saturating_sub(timings.beat.saturating_mul(3));
         let patience = ContactTimeouts { pause, alone: timings.alone };
         Self { patience, doubted: Some(Duration::ZERO), hears_most: false }
     }
 
-    /// `silence` is that of most voters. `None` while it is too early to say: what an earlier process has left may stay.
+    /// `silence` is the time since contact with a majority of voters. Returns `None` while it is too early to decide; a previous process's
+    /// announcements may then stay.
     pub(super) fn standing(&mut self, silence: Duration, now: Duration) -> Option<QuorumContact> {
         self.hears_most = silence < self.patience.pause;
         if !self.hears_most {
@@ -34,12 +35,12 @@ impl QuorumTracker {
         Some(self.patience.after(now.saturating_sub(since))).filter(|it| *it != QuorumContact::Sure)
     }
 
-    /// Whether to ask the voters.
+    /// Returns whether to request confirmation from the voters.
     pub(super) fn may_ask(&self) -> bool {
         self.doubted.is_some() && self.hears_most
     }
 
-    /// They have confirmed the copy, or not.
+    /// Records whether the voters confirmed the cached assignments.
     pub(super) fn answered(&mut self, holds: bool) {
         if holds && self.hears_most {
             self.doubted = None;
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_stops_before_it_is_taken_for_dead_and_is_sure_again_only_when_it_has_asked() {
+    fn node_fences_itself_before_failover_and_resumes_once_confirmed() {
         let (timings, second) = (Timings::default(), Duration::from_secs);
         let mut belief = QuorumTracker::new(timings);
         assert_eq!(belief.standing(Duration::MAX, second(1)), None);

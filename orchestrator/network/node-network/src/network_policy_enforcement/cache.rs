@@ -1,4 +1,4 @@
-//! What the filter reads of the store. An object is read again only when it was written again.
+//! Cache of the objects that NetworkPolicy enforcement reads. An object is decoded again only when its revision changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,20 +18,19 @@ use serde_json::Value;
 
 use super::{AttachedPod, Links, ReconcileInputs};
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct PolicyCache {
     policies: PrefixCache<Policy>,
     namespaces: PrefixCache<Labels>,
     rosters: PrefixCache<PodRoster>,
-    /// The addresses of each, and whether it serves the API.
+    /// Each machine's addresses, and whether it serves the API.
     machines: PrefixCache<(Vec<IpAddr>, bool)>,
-    /// Those of all machines.
+    /// The addresses of all machines.
     addresses: Arc<BTreeSet<IpAddr>>,
-    /// This machine's among them, which it knows before the store does.
+    /// This machine's addresses, which are known locally before they reach the store.
     own: Vec<IpAddr>,
     api: Vec<SocketAddr>,
-    /// By their links. One that is deleted while it still runs stays who it was.
+    /// Pods by interface name. A pod that is deleted while still running keeps its identity.
     pods: BTreeMap<String, CachedPod>,
 }
 
@@ -43,7 +42,7 @@ struct CachedPod {
 }
 
 impl PolicyCache {
-    /// Reads what has changed, and gives the node's pods.
+    /// Decodes changed objects and returns the node's pods.
     pub(super) fn refresh(&mut self, look: &ReconcileInputs) -> Vec<Pod> {
         let view = &look.view;
         let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
@@ -85,7 +84,7 @@ impl PolicyCache {
         }
     }
 
-    /// Whether news of pods may be of one that has a link here. A voter hears of all.
+    /// Returns whether a pod event may concern a locally attached pod. Voters receive events for all pods.
     pub(super) fn minds(&self, news: &InformerEvent) -> bool {
         let InformerEvent::Changes(events) = news else { return true };
         let keys: BTreeSet<&str> = self.pods.values().filter_map(|it| it.key.as_deref()).collect();
@@ -104,7 +103,7 @@ impl PolicyCache {
             if let Some(record) = record.filter(|it| seen.revision != Some(it.mod_revision)) {
                 seen.revision = Some(record.mod_revision);
                 let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-                // Another pod may have its name by now.
+                // The name may have been reused by another pod.
                 if link_name(object::uid(&pod)) == *link {
                     seen.identity = Some(Arc::new(Identity::of(&pod)));
                 }
@@ -123,7 +122,7 @@ fn policy(mut object: Value) -> Policy {
     })
 }
 
-/// The keys of a node's pods, by the names that their links have. Most pods of a large cluster need not be parsed for it.
+/// Returns the store keys of a node's pods by interface name. A substring check avoids parsing most pods in a large cluster.
 fn bound_to(view: &View, node: &str) -> BTreeMap<String, String> {
     let quoted = format!("\"{node}\"");
     let names_it =
@@ -138,14 +137,14 @@ fn bound_to(view: &View, node: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// One that waits for approval, or was expelled, has no addresses in the cluster.
+/// Decodes a Machine's addresses and voter flag. Returns `None` if it is pending approval or was expelled.
 fn machine(stored: &[u8]) -> Option<(Vec<IpAddr>, bool)> {
     let machine = machine_directory::member(stored)?;
     let entry = Some(machine_directory::entry(&machine)).filter(|entry| !entry.key.is_empty())?;
     Some((entry.addresses, machine.status.is_some_and(|status| status.voter == Some(true))))
 }
 
-/// All objects under a prefix, by what follows it in their keys.
+/// All objects under a key prefix, indexed by the rest of the key.
 struct PrefixCache<T> {
     objects: ByName<T>,
     revisions: BTreeMap<Arc<str>, Revision>,
@@ -158,7 +157,7 @@ impl<T> Default for PrefixCache<T> {
 }
 
 impl<T: PartialEq> PrefixCache<T> {
-    /// Says whether one is not what it was.
+    /// Updates the cache and returns whether any object changed.
     fn refresh(&mut self, view: &View, prefix: &str, read: impl Fn(&[u8]) -> Option<T>) -> bool {
         let (mut count, mut has_changed) = (0, false);
         for record in view.range(prefix) {

@@ -1,11 +1,11 @@
-//! What the filter has dropped, for those who ask: `machines/<name>/drops`, and a metric.
+//! Reporting of packets dropped by the node firewall: the `machines/<name>/drops` subresource and a metric.
 
 use podium_api::Status;
 use podium_dataplane::network_policy::{self, DroppedFlow};
 use podium_telemetry::Exposition;
 use serde_json::{Value, json};
 
-/// Those of the last minutes, the latest first, and how many packets it was for each reason since the machine booted.
+/// Returns the drops of the last few minutes, newest first, and the packet count per reason since boot.
 pub async fn show() -> Result<Value, Status> {
     let read =
         tokio::task::spawn_blocking(network_policy::drops).await.map_err(Status::internal)?;
@@ -29,12 +29,12 @@ fn entry(dropped: &DroppedFlow) -> Value {
     })
 }
 
-/// Blocks, briefly. A kernel that does not answer has no such metric.
+/// Writes the drop metric, or omits it if the kernel query fails. Blocks briefly.
 pub fn write(page: &mut Exposition) {
     let Ok(drops) = network_policy::drops() else { return };
     page.counter(
         "podium_filter_dropped_packets_total",
-        "Packets that the node's filter has dropped, by why.",
+        "Packets dropped by the node firewall, by reason.",
     );
     for (reason, packets) in drops.totals {
         page.count(&[("reason", reason.as_str())], packets);

@@ -1,4 +1,5 @@
-//! The pod network behind the filter: a pod has joined it when the filter knows the pod, so none of its containers runs before.
+//! Pod network wrapper that completes an attachment only once NetworkPolicy is enforced for the pod, so that no container starts
+//! unprotected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,10 +14,11 @@ use tokio::sync::watch;
 
 use super::{AttachedPod, EnforcementState, Links, PolicyContext};
 
-/// It takes milliseconds, or as long as a store without a leader takes to say so. Then the pod is told why not, and tries again.
+/// Timeout for admitting a pod. This takes milliseconds, or as long as a leaderless store takes to fail. On timeout the attachment fails
+/// with the reason and is retried.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// A pod network whose attachments wait for NetworkPolicy enforcement.
 pub struct PolicyPodNetwork<N> {
     network: N,
     links: watch::Sender<Links>,
@@ -24,7 +26,7 @@ pub struct PolicyPodNetwork<N> {
 }
 
 impl<N> PolicyPodNetwork<N> {
-    /// Starts the filter, with the pods that the kernel has already: their addresses by the names of their links.
+    /// Starts enforcement. `attached` holds the addresses of the pods already in the kernel, by interface name.
     pub fn start(
         network: N,
         attached: BTreeMap<String, Vec<IpAddr>>,
@@ -53,8 +55,8 @@ impl<N> PolicyPodNetwork<N> {
         }
         let why = self.standing.borrow().get(&link).cloned().and_then(Result::err);
         let why =
-            why.unwrap_or_else(|| "the node does not know the cluster's policies yet".to_owned());
-        Err(NetworkError(format!("the node's filter keeps the pod closed: {why}")))
+            why.unwrap_or_else(|| "the node has not synced the cluster's NetworkPolicies yet".to_owned());
+        Err(NetworkError(format!("the node firewall is blocking the pod: {why}")))
     }
 }
 
@@ -72,7 +74,7 @@ impl<N: PodNetwork> PodNetwork for PolicyPodNetwork<N> {
     }
 
     fn detach<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, Result<(), NetworkError>> {
-        // Before its addresses are free for another.
+        // Remove the pod before its addresses can be reused.
         self.links.send_if_modified(|links| links.remove(&link_name(&pod.uid)).is_some());
         self.network.detach(pod)
     }

@@ -1,10 +1,10 @@
-//! Who the peers are: a view of Machines and Nodes. Pure.
+//! Overlay peer table, computed from Machines and Nodes. Does no I/O.
 //!
-//! A peer is a Machine with a Node of the same name: the Node has the part of the pod addresses, the Machine the way to it.
-//! What one machine says must not harm the way to another: a range outside the cluster's pod addresses, or one that this
-//! node or another peer has, is ignored and named.
+//! A peer is a Machine and a Node with the same name: the Node supplies the pod CIDR and the Machine the tunnel endpoint. One machine's
+//! data must not break routing to another, so a range that is outside the cluster's pod network, or belongs to this node or another peer,
+//! is ignored and reported.
 //!
-//! Of ten thousand machines, some say something new at every moment. Only what a way depends on is kept, so most of it is no news.
+//! With ten thousand machines, updates arrive constantly. Only fields that affect routing are kept, so most updates are no-ops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,39 +21,39 @@ use podium_types::{Machine, ObjectKey, VoterEligibility};
 use podium_uplink::informer::InformerEvent;
 use serde::de::DeserializeOwned;
 
-/// No machine's word makes all packets smaller than this, the least of IPv6: it may have been taken over.
+/// Lower bound for a reported path MTU (the IPv6 minimum), since the reporting machine may be compromised.
 const LEAST_LIMIT_BYTES: u32 = 1280;
 
-/// What is known of other nodes.
+/// The routing-related state of other nodes.
 pub(super) struct Peers {
     own: String,
     node_pods: Cidr,
-    /// As it is now.
+    /// The cluster's current pod CIDR.
     pub(super) cluster_pods: Cidr,
-    /// For machines that publish no endpoint.
+    /// The default port for machines that publish no endpoint.
     port: u16,
-    /// Whether the tunnels learn where a peer is.
+    /// True if the tunnel learns peer endpoints from their traffic.
     roaming: bool,
     machines: BTreeMap<String, PeerEndpoint>,
     nodes: BTreeMap<String, PeerPodCidrs>,
 }
 
-/// What a Machine says of the way to it.
+/// The connectivity fields of a Machine.
 #[derive(Debug, PartialEq, Eq)]
 struct PeerEndpoint {
     identity_key: Option<String>,
     public_key: Option<String>,
     endpoint: Option<SocketAddr>,
     addresses: Vec<IpAddr>,
-    /// Where it only says that it is: its tunnel may lead there, and nothing else follows from it.
+    /// Claimed but unverified addresses. They may be used as the tunnel endpoint and for nothing else.
     unproven: Vec<IpAddr>,
     path_mtu: Option<u32>,
     votes: bool,
-    /// It is not expelled.
+    /// False if the machine was expelled.
     belongs: bool,
 }
 
-/// What a Node says of its pods.
+/// The pod network fields of a Node.
 #[derive(Debug, PartialEq, Eq)]
 struct PeerPodCidrs {
     parts: Vec<Cidr>,
@@ -82,20 +82,20 @@ impl From<Node> for PeerPodCidrs {
     }
 }
 
-/// Where packets should go.
+/// The desired overlay routing state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
-    /// By the node's name.
+    /// Peers by node name.
     pub(super) peers: BTreeMap<String, OverlayPeer>,
     pub(super) underlay: Underlay,
-    /// The machines behind NAT, and their own addresses among the pods'.
+    /// The machines behind NAT, with their own addresses in the pod network.
     pub(super) detours: BTreeMap<Fingerprint, IpAddr>,
-    /// What was left out, and why; for people.
+    /// Human-readable descriptions of the ignored entries.
     pub(super) ignored: Vec<String>,
 }
 
 impl Peers {
-    /// Nobody, seen from the node `own`.
+    /// Creates an empty peer set for the node `own`.
     pub(super) fn new(own: String, config: &OverlayConfig) -> Self {
         Self {
             own,
@@ -108,18 +108,18 @@ impl Peers {
         }
     }
 
-    /// Takes in news of Machines; says whether the table may be another by it.
+    /// Applies a Machine event and returns whether the table may have changed.
     pub(super) fn machines(&mut self, news: &InformerEvent) -> bool {
         take::<Machine, _>(&mut self.machines, news)
     }
 
-    /// The same of Nodes.
+    /// Applies a Node event and returns whether the table may have changed.
     pub(super) fn nodes(&mut self, news: &InformerEvent) -> bool {
         take::<Node, _>(&mut self.nodes, news)
     }
 
-    /// Where packets should go. A range, a key or an address that two have is a voter's before a worker's, then the one's whose
-    /// name is first. `own`: this machine's addresses. `ipv6`: all pod addresses of that family.
+    /// Computes the routing table. Conflicts over a range, key or address go to voters before workers, then to the first name. `own` is
+    /// this machine's addresses, and `ipv6` the cluster's IPv6 pod CIDR.
     pub(super) fn table(&self, own: &[IpAddr], ipv6: Option<Cidr>) -> Table {
         let mut table = Table { underlay: self.underlay(), ..Table::default() };
         let (mut ranges, mut keys) = (BTreeSet::from([self.node_pods]), BTreeSet::new());
@@ -132,7 +132,7 @@ impl Peers {
             let mut pods = Vec::new();
             for &cidr in &node.parts {
                 if !self.is_part(cidr) || overlaps(&ranges, cidr) {
-                    table.ignored.push(format!("node {name}: its pod range {cidr} is not its own"));
+                    table.ignored.push(format!("node {name}: pod CIDR {cidr} overlaps another node's or is not a subnet of the pod network"));
                 } else {
                     ranges.insert(cidr);
                     pods.push(cidr);
@@ -144,8 +144,8 @@ impl Peers {
                 let parsed = text.parse::<PublicKey>();
                 let problem = match parsed {
                     Ok(key) if keys.insert(key) => return Some(key),
-                    Ok(_) => "another machine has its public key".to_owned(),
-                    Err(error) => format!("its public key: {error}"),
+                    Ok(_) => "another machine has the same public key".to_owned(),
+                    Err(error) => format!("invalid public key: {error}"),
                 };
                 table.ignored.push(format!("machine {name}: {problem}"));
                 None
@@ -158,7 +158,7 @@ impl Peers {
             addresses.retain(|it| !is_of_pods(*it) && hosts.insert(*it));
             let roams = node.behind_nat;
             if roams && !self.roaming {
-                table.ignored.push(format!("node {name}: behind NAT only WireGuard reaches it"));
+                table.ignored.push(format!("node {name}: a node behind NAT requires the WireGuard overlay"));
             }
             table.detours.extend(detour(machine, part).filter(|_| roams));
             let peer = OverlayPeer { public_key, endpoint, addresses, pods, roams };
@@ -167,7 +167,7 @@ impl Peers {
         table
     }
 
-    /// The smallest limit that a machine of the cluster has found.
+    /// Returns the underlay settings, with the smallest path MTU that any cluster machine reported.
     fn underlay(&self) -> Underlay {
         let machines = self.machines.iter();
         let counted = machines.filter(|(name, it)| it.belongs && self.nodes.contains_key(*name));
@@ -183,7 +183,7 @@ impl Peers {
             && cidr.prefix_length > self.cluster_pods.prefix_length
     }
 
-    /// What it has published, unless that is of a family that this machine lacks and it has another.
+    /// Returns the peer's published endpoint, or another of its addresses if this machine lacks the endpoint's IP family.
     fn endpoint(&self, machine: &PeerEndpoint, own: &[IpAddr]) -> Option<SocketAddr> {
         let others = machine.addresses.iter().map(|address| SocketAddr::new(*address, self.port));
         let is_foreign = |it: &SocketAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
@@ -191,26 +191,26 @@ impl Peers {
     }
 }
 
-/// Among networks that share no address, only its two neighbours can share one with another.
+/// The networks are sorted and disjoint, so only the two neighbours of `other` need checking.
 fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
     let neighbours = [networks.range(..other).next_back(), networks.range(other..).next()];
     neighbours.into_iter().flatten().any(|network| network.overlaps(other))
 }
 
-/// A machine, and the first address of its part of the pod addresses.
+/// Returns a machine's key fingerprint and the first host address of its pod CIDR.
 fn detour(machine: &PeerEndpoint, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
     let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
     let IpAddr::V4(network) = part.address else { return None };
     Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
 }
 
-/// Those of IPv4: the others follow from them.
+/// Returns a Node's IPv4 pod CIDRs. The IPv6 ones are derived from them.
 fn pod_cidrs(node: &Node) -> Vec<Cidr> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let listed = spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr);
     let mut parsed = Vec::new();
     for cidr in listed.filter_map(|text| text.parse::<Cidr>().ok()) {
-        // The single field repeats the first of the list.
+        // podCIDR repeats the first entry of podCIDRs.
         if cidr.address.is_ipv4() && !parsed.contains(&cidr.network()) {
             parsed.push(cidr.network());
         }
@@ -225,7 +225,7 @@ fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
         .filter_map(|it: &NodeAddress| it.address.parse().ok())
 }
 
-/// Takes in objects of one kind, by name; one that does not fit its kind is as good as gone. Says whether anything is new.
+/// Applies an event to a map of objects by name and returns whether anything changed. An object that cannot be decoded counts as deleted.
 fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
     known: &mut BTreeMap<String, T>,
     news: &InformerEvent,
@@ -233,7 +233,7 @@ fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
     let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
         Ok(object) => Some(T::from(object)),
         Err(error) => {
-            tracing::error!(key, %error, "an object does not fit its kind");
+            tracing::error!(key, %error, "cannot decode stored object");
             None
         }
     };
@@ -277,7 +277,7 @@ mod tests {
         PrivateKey::new([fill; 32]).public()
     }
 
-    /// Seen from `n1`, which has 10.244.0.0/24.
+    /// The peer set of node `n1`, whose pod CIDR is 10.244.0.0/24.
     fn peers() -> Peers {
         let config = OverlayConfig {
             mode: OverlayMode::WireGuard(PrivateKey::new([1; 32])),
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_limit_that_anybody_has_found_counts_down_to_the_least() {
+    fn smallest_reported_path_mtu_applies_down_to_the_minimum() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         for (found, limit) in [
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_behind_nat_roams_and_is_spoken_to_through_its_tunnel() {
+    fn machine_behind_nat_roams_and_is_reached_through_its_tunnel() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.machines.get_mut("n2").expect("n2").identity_key = Some(STANDARD.encode([2]));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_worker_only_claims_is_not_its_own() {
+    fn unverified_worker_address_is_not_trusted() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         let mut machine = json!({
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_reached_by_a_family_that_both_have() {
+    fn peer_endpoint_uses_a_common_ip_family() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         let address = "fd77::2".parse().expect("an address");
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_whose_node_is_gone_is_no_peer() {
+    fn machine_without_node_is_not_a_peer() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.nodes.remove("n2");
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_what_is_not_its_own() {
+    fn overlapping_or_out_of_range_pod_cidr_is_ignored() {
         for range in
             ["10.244.0.0/24", "10.244.0.128/25", "0.0.0.0/0", "10.96.0.0/24", "10.244.0.0/16"]
         {
@@ -411,13 +411,13 @@ mod tests {
             peers.add("n3", 3, "10.244.2.0/24");
             let table = peers.seen();
             assert_eq!(table.peers.keys().collect::<Vec<_>>(), ["n3"], "{range}");
-            let said = format!("node n2: its pod range {range} is not its own");
+            let said = format!("node n2: pod CIDR {range} overlaps another node's or is not a subnet of the pod network");
             assert_eq!(table.ignored, [said]);
         }
     }
 
     #[test]
-    fn a_part_beyond_the_first_network_is_reached_when_that_has_grown() {
+    fn pod_cidr_becomes_routable_after_pod_network_expands() {
         let mut peers = peers();
         peers.add("n2", 2, "10.192.7.0/24");
         peers.add("n3", 3, "10.192.0.0/16");
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_have_is_the_first_ones() {
+    fn conflict_between_peers_goes_to_the_first_name() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.add("n3", 2, "10.244.2.0/24");
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_takes_nothing_of_a_voter_by_its_name() {
+    fn voter_wins_conflict_with_worker_regardless_of_name() {
         let mut peers = peers();
         peers.add("a-worker", 2, "10.244.1.0/24");
         peers.add("n2", 2, "10.244.1.0/24");
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_an_endpoint_is_reached_at_its_first_address() {
+    fn peer_without_endpoint_uses_its_first_address() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         if let Some(machine) = peers.machines.get_mut("n2") {

@@ -1,7 +1,7 @@
-//! The rows that one Service has in this node's table: for its cluster addresses, its node ports, and its addresses outside.
+//! Service table entries for one Service on this node: cluster IPs, NodePorts, and external and load balancer IPs.
 //!
-//! The traffic policy for outsiders does not hold for pods and nodes, which could have asked the cluster address as well: they reach
-//! every endpoint, as with kube-proxy.
+//! As in kube-proxy, externalTrafficPolicy does not apply to pods and nodes. They reach every endpoint, since they could use the cluster IP
+//! anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,21 +20,21 @@ use super::health_check_node_port::Check;
 use super::port_conflicts::{AddressKind, Reservation};
 use crate::ip_families::ClusterCidrs;
 
-/// The most rows, endpoints in them and ranges of clients that one Service has, together. They are its ports times its pods, so a small
-/// object could else take the memory of every node, or make a transaction too large that has everybody's changes in it.
+/// Maximum total of entries, endpoints and source ranges per Service. The total grows as ports times pods, so a small object could
+/// otherwise exhaust every node's memory or overflow the transaction that all Services share.
 const ELEMENTS_MAX: usize = 100_000;
 
-/// This node, as far as services look different from it.
+/// The properties of the local node that affect Service routing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ThisNode {
-    /// By which endpoints on it are known.
+    /// The node name, used to identify local endpoints.
     pub(super) name: String,
     pub(super) zone: Option<String>,
-    /// Where others reach its node ports. Not 127.0.0.1.
+    /// The addresses that serve NodePorts. Excludes 127.0.0.1.
     pub(super) addresses: Vec<IpAddr>,
-    /// Pods of this node reach the API at the node itself: at this port, of its own address among the pods.
+    /// The API port. Local pods reach the API on the node's own address in the pod network.
     api_port: u16,
-    /// Those of pools, at whose same port everybody reaches it.
+    /// Pool addresses that expose the API to all clients on the same port.
     pub(super) api_addresses: BTreeMap<Id, IpAddr>,
     among_pods: Vec<IpAddr>,
     /// The cluster's ranges for pods and Services.
@@ -42,7 +42,7 @@ pub struct ThisNode {
 }
 
 impl ThisNode {
-    /// One that knows nothing yet but its name, and the port of its API.
+    /// Creates a node with no addresses, zone or ranges yet.
     pub fn new(name: String, api_port: u16) -> Self {
         Self { name, api_port, ..Self::default() }
     }
@@ -72,7 +72,7 @@ impl ThisNode {
     }
 }
 
-/// A Service with all that its rows follow from.
+/// A Service with all the inputs that determine its entries.
 pub(super) struct ServiceEntries<'a> {
     pub(super) id: &'a Id,
     pub(super) service: &'a Service,
@@ -84,7 +84,7 @@ pub(super) struct ServiceEntries<'a> {
 }
 
 impl ServiceEntries<'_> {
-    /// A Service has rows in the families in which it has a cluster address, and for the ports that fit into [`ELEMENTS_MAX`].
+    /// Returns the entries for each IP family in which the Service has a cluster IP, for as many ports as fit in [`ELEMENTS_MAX`].
     pub(super) fn claims(&self) -> Vec<Reservation> {
         let (mut claims, mut elements) = (Vec::new(), 0);
         for cluster_ip in self.cluster_ips() {
@@ -94,7 +94,7 @@ impl ServiceEntries<'_> {
                 elements += claims.iter().skip(before).map(elements_of).sum::<usize>();
                 if elements > ELEMENTS_MAX {
                     let (namespace, name) = self.id;
-                    tracing::warn!(%namespace, %name, port = port.port, "a Service is too large; from this port on it is not served");
+                    tracing::warn!(%namespace, %name, port = port.port, "Service has too many ports and endpoints; this port and later ports are not served");
                     claims.truncate(before);
                     return claims;
                 }
@@ -103,7 +103,8 @@ impl ServiceEntries<'_> {
         claims
     }
 
-    /// What its balancer is told, if that asks. Endpoints that end do not count: the balancer is to turn away while they still serve.
+    /// Returns the healthCheckNodePort state, if any. Terminating endpoints are not counted, so that the load balancer drains the node
+    /// while they still serve.
     pub(super) fn check(&self) -> Option<Check> {
         let port =
             u16::try_from(self.spec.health_check_node_port?).ok().filter(|port| *port > 0)?;
@@ -114,7 +115,7 @@ impl ServiceEntries<'_> {
         Some(Check { port, endpoints: here.map(|it| it.address).collect::<BTreeSet<_>>().len() })
     }
 
-    /// Whether it has addresses that the cluster did not give.
+    /// Returns whether the Service has external or load balancer IPs.
     pub(super) fn is_external(&self) -> bool {
         self.external().next().is_some()
     }
@@ -182,7 +183,8 @@ impl ServiceEntries<'_> {
             .then(|| Duration::from_secs(seconds))
     }
 
-    /// A balancer in the mode `Proxy` opens connections of its own, and its address is to be reached like any other.
+    /// Returns the external and load balancer IPs. Those in `Proxy` mode are routed normally, because that load balancer opens its own
+    /// connections.
     fn external(&self) -> impl Iterator<Item = (AddressKind, IpAddr)> {
         let status = self.service.status.as_ref().and_then(|it| it.load_balancer.as_ref());
         let status = status.filter(|_| self.spec.type_.as_deref() == Some("LoadBalancer"));
@@ -198,7 +200,7 @@ impl ServiceEntries<'_> {
         balanced.chain(given).filter_map(|(way, address)| Some((way, address.parse().ok()?)))
     }
 
-    /// Whoever wrote it there, no Service gets what pods, other Services or the machines themselves need.
+    /// Rejects addresses and ports needed by pods, other Services or the machines, regardless of who set them.
     fn may_take(&self, address: IpAddr, port: &ServicePort) -> bool {
         let is_inner = self.here.inner.iter().any(|range| range.contains(address));
         let is_special = special_address(address).is_some() || address.is_multicast();
@@ -213,7 +215,7 @@ impl ServiceEntries<'_> {
         let is_refused = is_inner || is_special || is_machines;
         if is_refused {
             let (namespace, name) = self.id;
-            tracing::warn!(%namespace, %name, %address, port = port.port, "a Service does not get what is the cluster's own");
+            tracing::warn!(%namespace, %name, %address, port = port.port, "ignoring Service address: the address or port is reserved for the cluster");
         }
         !is_refused
     }

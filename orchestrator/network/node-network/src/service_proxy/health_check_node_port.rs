@@ -1,7 +1,8 @@
-//! The ports on which balancers ask whether this node has endpoints of a Service that keeps its traffic local (`healthCheckNodePort`).
+//! Health check server for `healthCheckNodePort`: tells load balancers whether this node has endpoints for a Service with
+//! externalTrafficPolicy Local.
 //!
-//! Any request gets the answer, in the form that kube-proxy gives it: 200 with endpoints, 503 without. Anybody may ask, so all these
-//! ports together hold few connections, each for a short time and one answer.
+//! Every request gets a response in kube-proxy's format: 200 with local endpoints, 503 without. The ports are unauthenticated, so they
+//! share a small connection limit, and each connection is short-lived and gets one response.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,30 +18,30 @@ use tokio::task::JoinSet;
 
 use super::RETRY;
 
-/// One balancer may ask for many Services at once, and is done with each in a moment.
+/// Connection limits. One load balancer may probe many Services at once, but each probe is brief.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
-/// Balancers give up sooner.
+/// Connection timeout. Load balancers time out sooner.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Their requests are a few lines.
+/// Request size limit. A probe is only a few lines.
 const REQUEST_BYTES: u64 = 8 * 1024;
 
-/// What is answered, and where.
+/// A Service's health check port and state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Check {
     pub(super) port: u16,
-    /// That are ready, on this node.
+    /// The number of ready endpoints on this node.
     pub(super) endpoints: usize,
 }
 
-/// Of the Services that have changed; `None` for those that have none.
+/// The health checks of changed Services; `None` for a Service without one.
 pub(super) type Checks = BTreeMap<Id, Option<Check>>;
 
-/// A connection is closed by dropping this.
+/// The connection pool. Dropping a sender closes its connection.
 type Clients = UnauthenticatedPool<oneshot::Sender<()>>;
 
-/// See the module.
+/// The node's open health check ports.
 pub(super) struct HealthPorts {
-    /// A port is open for as long as its sender is here.
+    /// A port stays open while its sender is in this map.
     open: BTreeMap<Id, watch::Sender<Check>>,
     clients: Clients,
 }
@@ -73,14 +74,14 @@ async fn keep_open(id: Id, mut told: watch::Receiver<Check>, clients: Clients) {
     }
 }
 
-/// A pod in the node's network may have the port, or the Service that had it a moment ago.
+/// Binds the port, with retries: a hostNetwork pod or the previous Service may still hold it.
 async fn listen(port: u16) -> TcpListener {
     let mut is_said = false;
     loop {
         match podium_peer::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))) {
             Ok(listener) => return listener,
             Err(error) if !is_said => {
-                tracing::warn!(port, %error, "cannot answer health checks yet");
+                tracing::warn!(port, %error, "cannot bind healthCheckNodePort; retrying");
             }
             Err(_) => {}
         }
@@ -89,14 +90,14 @@ async fn listen(port: u16) -> TcpListener {
     }
 }
 
-/// Never returns; its connections end with it.
+/// Serves until cancelled, which also closes the connections.
 async fn serve(listener: TcpListener, id: &Id, told: &watch::Receiver<Check>, clients: &Clients) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
         while connections.try_join_next().is_some() {}
         let Ok((stream, client)) = accepted else {
-            // There are no descriptors left, most likely.
+            // Most likely out of file descriptors.
             if !clients.close_one() {
                 tokio::time::sleep(RETRY).await;
             }
@@ -116,7 +117,7 @@ async fn serve(listener: TcpListener, id: &Id, told: &watch::Receiver<Check>, cl
     }
 }
 
-/// The request is read first: closing with unread bytes would reset the connection, and the answer with it.
+/// Reads the request before responding, because closing with unread data would reset the connection and lose the response.
 async fn tell(mut stream: TcpStream, answer: String) -> std::io::Result<()> {
     let mut request = BufReader::with_capacity(512, (&mut stream).take(REQUEST_BYTES));
     let mut line = Vec::new();
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_balancer_is_answered_as_things_are_however_many_strangers_hold_on() {
+    async fn health_check_reports_current_state_despite_connection_flood() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
         let (open, told) = watch::channel(Check { port: address.port(), endpoints: 2 });

@@ -1,7 +1,7 @@
-//! Ports of this node that lead to its pods (`hostPort`). To the kernel each is a service with one endpoint.
+//! `hostPort` forwarding (the counterpart of the CNI portmap plugin). Each host port is programmed as a service with one endpoint.
 //!
-//! That no two pods have the same one, and none a port of the machine itself, is decided before a pod gets an address: by the scheduler
-//! and by `podium_pod_lifecycle`'s admission.
+//! The scheduler and `podium_pod_lifecycle`'s admission rule out conflicts with other pods and with the machine's own ports before a pod
+//! gets an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,19 +14,19 @@ use podium_uplink::informer::InformerEvent;
 use super::entries::protocol_of;
 use super::port_conflicts::{AddressKind, Owner, Reservation, Reservations};
 
-/// A port and where it leads. An unspecified address stands for all that the node has of the endpoint's family.
+/// A host port and its target. An unspecified address means all node addresses in the endpoint's IP family.
 type Forward = (ServiceAddress, Endpoint);
 
-/// See the module.
+/// The host ports of this node's pods.
 #[derive(Default)]
 pub(super) struct HostPorts {
-    /// By the keys of the pods that have any.
+    /// Keyed by pod store key; contains only pods with host ports.
     forwards: BTreeMap<String, Vec<Forward>>,
     touched: BTreeSet<String>,
 }
 
 impl HostPorts {
-    /// Takes in news of all pods.
+    /// Applies an event from the pod informer.
     pub(super) fn take(&mut self, node: &str, news: &InformerEvent) {
         match news {
             InformerEvent::All(records) => {
@@ -44,12 +44,12 @@ impl HostPorts {
         }
     }
 
-    /// For when the node's addresses change.
+    /// Marks all pods as changed. Call when the node's addresses change.
     pub(super) fn touch_all(&mut self) {
         self.touched.extend(self.forwards.keys().cloned());
     }
 
-    /// Claims the ports of the pods that have changed. A pod gets no address that is not the node's.
+    /// Updates the reservations of changed pods. Only the node's own addresses can be reserved.
     pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Reservations) {
         for pod in std::mem::take(&mut self.touched) {
             let mut wanted = Vec::new();
@@ -82,7 +82,7 @@ impl HostPorts {
 }
 
 fn forwards(node: &str, pod: &[u8]) -> Option<Vec<Forward>> {
-    // Few pods have one, and a voter sees those of all nodes: the others are not even decoded.
+    // Skip decoding pods without a host port: few have one, and a voter sees the pods of all nodes.
     let text = std::str::from_utf8(pod).ok().filter(|text| text.contains("\"hostPort\""))?;
     let pod: Pod = serde_json::from_str(text).ok()?;
     let (spec, status) = (pod.spec?, pod.status?);
@@ -109,7 +109,7 @@ fn forward(port: &ContainerPort, address: IpAddr) -> Option<Forward> {
         protocol: protocol_of(Some(&on_host.protocol))?,
         port: u16::try_from(on_host.port).ok()?,
     };
-    // Who names 0.0.0.0 or :: means that family, and who names nothing means both.
+    // A hostIP of 0.0.0.0 or :: selects that family; no hostIP selects both.
     let is_named = port.host_ip.as_ref().is_some_and(|named| !named.is_empty());
     let to = Endpoint { address, port: u16::try_from(port.container_port).ok()? };
     (!is_named || from.address.is_ipv6() == address.is_ipv6()).then_some((from, to))
@@ -131,7 +131,7 @@ mod tests {
             .to_string()
     }
 
-    /// What has changed, as `address/protocol pod`.
+    /// Returns the changes, formatted as `address/protocol pod`.
     fn changes(ports: &mut HostPorts, claims: &mut Reservations) -> Vec<String> {
         ports.settle(
             &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn one_port_leads_to_several_pods_by_address_and_protocol() {
+    fn pods_share_a_host_port_by_address_and_protocol() {
         let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());
         for (last, host, protocol) in [
             (2, "127.0.0.1", "TCP"),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_that_lives_here_in_a_network_of_its_own_has_its_port() {
+    fn host_port_requires_active_local_pod_without_host_network() {
         let here = pod(2, "0.0.0.0", "TCP");
         let others = [("Running", "Failed"), ("n1", "n2"), ("false", "true"), (here.as_str(), "")];
         let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());

@@ -1,4 +1,4 @@
-//! What is known of Services, and which of them have to be looked at again. Pure: news in, changes out.
+//! Service proxy index with change tracking. Turns informer events into service table changes. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,6 @@ use super::health_check_node_port::Checks;
 use super::host_ports::HostPorts;
 use super::port_conflicts::{Owner, Reservations};
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct ServiceIndex {
     here: ThisNode,
@@ -29,18 +28,18 @@ pub(super) struct ServiceIndex {
     services: BTreeMap<Id, Box<Service>>,
     /// The slices of each Service.
     slices: BTreeMap<Id, Vec<EndpointSlice>>,
-    /// Which Service a slice belongs to.
+    /// The Service that owns each EndpointSlice.
     owners: BTreeMap<Id, String>,
-    /// Those with addresses that the cluster did not give: only they depend on other nodes' addresses.
+    /// Services with external or load balancer IPs. Only these depend on other nodes' addresses.
     external: BTreeSet<Id>,
-    /// Those whose rows are to be made again.
+    /// Services whose entries must be recomputed.
     touched: BTreeSet<Id>,
     host_ports: HostPorts,
     claims: Reservations,
     checks: Checks,
 }
 
-/// Of a Node, which is large and changes often, only this is decoded.
+/// The decoded subset of a Node. Full Nodes are large and change often.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Node {
@@ -61,12 +60,11 @@ struct NodeAddresses {
 }
 
 impl ServiceIndex {
-    /// An empty one.
     pub(super) fn new(here: ThisNode) -> Self {
         Self { here, ..Self::default() }
     }
 
-    /// Every row may depend on this.
+    /// Updates the local node's properties. A change invalidates every entry.
     pub(super) fn change_here(&mut self, change: impl FnOnce(&mut ThisNode)) {
         let before = self.here.clone();
         change(&mut self.here);
@@ -109,7 +107,7 @@ impl ServiceIndex {
         self.host_ports.take(&self.here.name, news);
     }
 
-    /// The rows that may be other ones than when this was last asked.
+    /// Returns the entries that may have changed since the previous call.
     pub(super) fn changes(&mut self) -> ServiceChanges {
         for id in std::mem::take(&mut self.touched) {
             self.refresh(id);
@@ -118,7 +116,7 @@ impl ServiceIndex {
         self.claims.changes()
     }
 
-    /// The same of health checks, as of the last [`ServiceIndex::changes`].
+    /// Returns the health checks that may have changed, as of the last [`ServiceIndex::changes`].
     pub(super) fn checks(&mut self) -> Checks {
         std::mem::take(&mut self.checks)
     }
@@ -151,7 +149,7 @@ impl ServiceIndex {
         let Some(mut slice) = slice else { return };
         let labels = std::mem::take(&mut slice.metadata).labels;
         let Some(owner) = labels.and_then(|mut all| all.remove(SERVICE_LABEL)) else { return };
-        // Every node holds all slices of the cluster: only what rows are made of is kept.
+        // Every node holds all EndpointSlices, so keep only the fields that entries need.
         slice.metadata.name = Some(id.1.clone());
         slice.endpoints.iter_mut().flatten().for_each(|endpoint| endpoint.target_ref = None);
         slice.endpoints.iter_mut().for_each(Vec::shrink_to_fit);

@@ -1,5 +1,5 @@
-//! Who gets an address and port that several want. The API gives cluster addresses and node ports once, but nothing keeps an external
-//! address or a host port from being one of those, or another Service's.
+//! Conflict resolution for Service addresses and ports. The API server allocates cluster IPs and NodePorts uniquely, but an external IP or
+//! host port can collide with those or with another Service's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use podium_dataplane::{ServiceAddress, ServiceChanges, ServiceRow};
 use podium_uplink::informer::Id;
 
-/// By what right somebody has an address; the better first.
+/// The kind of a reserved address, in descending priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AddressKind {
     ClusterIp,
@@ -17,37 +17,37 @@ pub(super) enum AddressKind {
     HostPort,
 }
 
-/// Who wants it.
+/// The owner of a reservation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
-    /// At the addresses that pools have for it.
+    /// The API server, on its pool addresses.
     Api,
     Service(Id),
-    /// By its key in the store.
+    /// A pod, identified by its store key.
     Pod(String),
 }
 
-/// One row that somebody wants.
+/// A request for one service table entry.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) address: ServiceAddress,
     pub(super) way: AddressKind,
-    /// Of two with the same right, the older has it.
+    /// Among reservations of equal priority, the oldest wins.
     pub(super) since: Option<Timestamp>,
     pub(super) row: ServiceRow,
 }
 
-/// All claims.
+/// All reservations, indexed by address and by owner.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    /// The first of each is the one that counts.
+    /// The first reservation in each list wins.
     by_address: BTreeMap<ServiceAddress, Vec<(Owner, Reservation)>>,
     by_owner: BTreeMap<Owner, Vec<ServiceAddress>>,
     touched: BTreeSet<ServiceAddress>,
 }
 
 impl Reservations {
-    /// Puts these in the place of all that somebody had.
+    /// Replaces all reservations of an owner.
     pub(super) fn set(&mut self, owner: Owner, claims: Vec<Reservation>) {
         for address in self.by_owner.remove(&owner).unwrap_or_default() {
             self.touched.insert(address);
@@ -60,7 +60,7 @@ impl Reservations {
         let addresses: Vec<_> = claims.iter().map(|claim| claim.address).collect();
         for claim in claims {
             let all = self.by_address.entry(claim.address).or_default();
-            // Nearly always there is one, and there may be ten thousands of these lists.
+            // Avoid over-allocating: there may be tens of thousands of lists, nearly all with one element.
             all.reserve_exact(1);
             let rank = (claim.way, claim.since, &owner);
             let place = all.partition_point(|(of, other)| (other.way, other.since, of) <= rank);
@@ -72,7 +72,7 @@ impl Reservations {
         }
     }
 
-    /// The rows of all addresses that were touched since this was last asked.
+    /// Returns the entries of all addresses modified since the previous call.
     pub(super) fn changes(&mut self) -> ServiceChanges {
         let touched = std::mem::take(&mut self.touched).into_iter();
         let row = |address| Some(self.by_address.get(&address)?.first()?.1.row.clone());

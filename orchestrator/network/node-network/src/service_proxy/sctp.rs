@@ -1,13 +1,13 @@
-//! The kernel leads SCTP to endpoints by itself, but pods can speak it only with a module. That is a large one, so it is loaded when a
-//! Service, or a pod of this node, first names the protocol.
+//! On-demand loading of the SCTP kernel module. The kernel forwards SCTP without it, but pods need it for SCTP sockets. The module is
+//! large, so it is loaded when a Service or a local pod first specifies the protocol.
 
 use podium_init::protocol::Request;
 use podium_node_common::init_client::ask;
 use podium_uplink::informer::InformerEvent;
 
-/// See the module.
+/// Loads the SCTP module on first use.
 pub(super) struct Sctp {
-    /// How pods of this node say so in the store.
+    /// The JSON fragment that identifies stored pods bound to this node.
     bound_here: String,
     is_asked_for: bool,
 }
@@ -34,7 +34,7 @@ impl Sctp {
         tokio::spawn(async {
             if let Err(error) = ask(|init| init.call(&Request::LoadModule("sctp".to_owned()))).await
             {
-                tracing::error!("pods cannot speak SCTP: {error:#}");
+                tracing::error!("cannot load the SCTP kernel module for pods: {error:#}");
             }
         });
     }
@@ -44,7 +44,7 @@ fn names_it(object: &str) -> bool {
     object.contains("\"protocol\":\"SCTP\"")
 }
 
-/// Without decoding anything: a voter sees all pods of the cluster.
+/// Searches the raw JSON without decoding it, because a voter sees every pod in the cluster.
 fn any(news: &InformerEvent, is_meant: impl Fn(&str) -> bool) -> bool {
     let is_meant = |object: &[u8]| std::str::from_utf8(object).is_ok_and(&is_meant);
     match news {

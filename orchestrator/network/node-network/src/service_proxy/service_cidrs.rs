@@ -1,4 +1,4 @@
-//! The ranges that services have their addresses from, as the kernel of this node knows them.
+//! ServiceCIDR synchronization: programs the Service IP ranges into the node's kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::identity;
@@ -16,7 +16,8 @@ use serde_json::Value;
 use super::{RETRY, program};
 use crate::pod_network::SharedDataplane;
 
-/// Keeps the kernel's ranges as the store says; never returns. The node's own rules have the config's range from the start.
+/// Keeps the kernel's Service ranges in sync with the store. Never returns. The node's base rules include the configured range from
+/// startup.
 pub fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut follower = Informer::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));

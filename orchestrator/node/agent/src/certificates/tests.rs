@@ -1,7 +1,7 @@
 use super::*;
 use crate::interface::{BoxFuture, CertificateError};
 
-/// Says the same to all requests, and notes events.
+/// A fake signer that gives the same response to every request and records Events.
 #[derive(Default)]
 struct Signer(Mutex<SignerState>);
 
@@ -50,7 +50,7 @@ impl EventSink for Signer {
     }
 }
 
-/// For the tests of others, whose pods ask for none.
+/// A certificate manager for tests whose pods request no certificates.
 pub(crate) fn none() -> Arc<Certificates> {
     Arc::new(Fixture::new().certificates)
 }
@@ -68,7 +68,8 @@ impl Fixture {
         Self { signer, certificates, news }
     }
 
-    /// The key that the pod has when the signer has said this for so long. Time stands still until all wait.
+    /// Returns the pod's key after the signer has given this response for `seconds`. The paused clock advances only when all tasks are
+    /// idle.
     async fn after(&self, answer: Option<SignerResponse>, seconds: u64) -> Result<String, String> {
         let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
         let get =
@@ -89,7 +90,7 @@ fn denied() -> Option<SignerResponse> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_is_replaced_when_its_signer_says_and_kept_while_there_is_no_other() {
+async fn certificate_is_renewed_on_time_and_kept_until_replaced() {
     let mut scene = Fixture::new();
     assert!(scene.after(Some(SignerResponse::Pending), 100).await.is_err());
     assert!(scene.after(None, 100).await.is_err(), "the request is not given up for that");
@@ -105,13 +106,13 @@ async fn a_certificate_is_replaced_when_its_signer_says_and_kept_while_there_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_without_a_certificate_hears_why_and_is_asked_for_again() {
+async fn failed_certificate_request_is_reported_and_retried() {
     let scene = Fixture::new();
     let why = scene.after(None, 10).await.expect_err("none");
-    assert_eq!(why, "no request is made: no voter answers");
+    assert_eq!(why, "cannot submit the request: no voter answers");
     assert_eq!(scene.signer.desk().reasons, ["CertificateNotIssued"; 4], "after 0, 1, 3 and 7 s");
     let why = scene.after(Some(SignerResponse::Gone), 10).await.expect_err("none");
-    assert_eq!(why, "the request went unanswered");
+    assert_eq!(why, "the request was deleted before the signer responded");
     assert_eq!(scene.after(denied(), 300).await, Err("not you".to_owned()));
     assert_eq!(scene.after(issued(), 60).await.as_deref(), Ok("3"));
 }

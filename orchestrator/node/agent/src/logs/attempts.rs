@@ -1,5 +1,5 @@
-//! The logs of a container's earlier attempts. A container that crashes says why in the first of them, and a shipper whose receiver is
-//! away comes for them late: so some stay beside the two that `kubectl logs` reads. Blocks.
+//! Log retention for earlier container attempts. Some are kept in addition to the two that `kubectl logs` reads, because the first crash
+//! usually shows the cause, and a log shipper reads late if its backend is down. All functions block.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,12 +9,12 @@ use std::time::SystemTime;
 use super::deleted_pods::KEPT_FOR;
 use crate::disk_usage::entries;
 
-/// They count as what the pod has written, so this is little beside any limit.
+/// Size budget for retained logs. Small, because they count towards the pod's ephemeral storage limit.
 const ROOM_BYTES: u64 = 1 << 20;
-/// Each counts as this at least, so that there are 32 at most: some hours of a container that does nothing but crash.
+/// Minimum size charged per attempt. Caps retention at 32 attempts, which is a few hours of a crash loop.
 const LEAST_BYTES: u64 = 32 << 10;
 
-/// Of the attempts before `keep_from`, removes those that are older than a day or do not fit beside newer ones.
+/// Removes the logs of attempts before `keep_from` that are older than a day or exceed the budget. Newer attempts take priority.
 pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
     let mut attempts = BTreeMap::<u32, Vec<PathBuf>>::new();
     for (name, file) in entries(folder) {
@@ -32,7 +32,7 @@ pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
             written.is_some_and(|at| now.duration_since(at).unwrap_or_default() < KEPT_FOR);
         match room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| is_young && bytes > 0) {
             Some(left) => room_bytes = left,
-            // What is left goes with the pod.
+            // Files that cannot be removed now are removed with the pod.
             None => files.iter().for_each(|file| drop(fs::remove_file(file))),
         }
     }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earlier_attempts_stay_for_a_day_as_far_as_they_are_few_and_small() {
+    fn earlier_attempt_logs_are_limited_by_age_count_and_size() {
         let folder = tempfile::tempdir().expect("a folder");
         let log = |attempt: u32| folder.path().join(format!("{attempt}.log"));
         (0..42).for_each(|attempt| fs::write(log(attempt), "words").expect("a log"));

@@ -1,7 +1,7 @@
-//! Logs of pods that were deleted: their folders are moved aside, where no log shipper finds them a second time.
+//! Log retention for deleted pods. Their log directories move to an archive, where log shippers do not read them again.
 //!
-//! The time of a folder is when that happened. They go after a day, the oldest sooner if there are too many, and all of them before
-//! a pod has to leave for the disk. Everything here blocks.
+//! A directory's mtime is the time of the move. Logs are removed after a day, oldest first when over budget, and all of them before a pod
+//! is evicted for disk pressure. All functions block.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,14 +14,14 @@ use super::{LogError, LogOptions};
 use crate::disk_usage::{bytes_of, entries};
 use crate::remove_dir;
 
-/// What went wrong at night is looked at the next day.
+/// Retention period, long enough to investigate an overnight failure.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
-/// As much as a middling image takes.
+/// Size budget of the archive: about one medium-sized image.
 pub(crate) const MOST_BYTES: u64 = 128 << 20;
-/// Each pod counts as this at least, so that there are 2,048 at most: a day of a CronJob that runs every minute fits.
+/// Minimum size charged per pod. Caps the archive at 2,048 pods, enough for one day of a CronJob that runs every minute.
 const LEAST_BYTES: u64 = 64 << 10;
 
-/// Moves a pod's logs to the `shelf`, each with its last two parts, unless they are empty.
+/// Moves a pod's logs to the archive unless they are empty. Keeps the two newest files of each log.
 pub(crate) fn keep(logs: &Path, shelf: &Path, now: SystemTime) -> io::Result<()> {
     let has_words = files_of(logs).any(|file| file.symlink_metadata().is_ok_and(|it| it.len() > 0));
     let Some(name) = logs.file_name().filter(|_| has_words) else { return Ok(()) };
@@ -35,14 +35,14 @@ pub(crate) fn keep(logs: &Path, shelf: &Path, now: SystemTime) -> io::Result<()>
     fs::rename(logs, shelf.join(name))
 }
 
-/// The log of the last pod of this name. An empty `container` is the only one that has run.
+/// Finds the log of the most recently deleted pod with this name. `container` may be empty if only one container ran.
 pub(crate) fn find(
     shelf: &Path,
     (namespace, pod): (&str, &str),
     container: &str,
     options: &LogOptions,
 ) -> Result<Option<PathBuf>, LogError> {
-    // No name has an underscore. What is asked for is compared with names, and never made a path.
+    // Names contain no underscores. Request values are only compared with file names, never used as paths.
     let prefix = format!("{namespace}_{pod}_");
     let folders = entries(shelf).filter(|(name, _)| name.starts_with(&prefix));
     let last = folders.map(|(_, it)| (time_of(&it), it)).max();
@@ -60,12 +60,12 @@ pub(crate) fn find(
     Ok(attempts.into_values().nth_back(usize::from(options.previous)))
 }
 
-/// Time and size of each folder. They do not change, so each is measured once.
+/// Cached mtime and size of each archived directory. Archives are immutable, so each is measured once.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory(BTreeMap<PathBuf, (SystemTime, u64)>);
 
 impl Inventory {
-    /// Removes what is too old, and what does not fit into `room_bytes` beside newer ones.
+    /// Removes expired logs and those that exceed the size budget. Newer logs take priority.
     pub(crate) fn sweep(&mut self, shelf: &Path, now: SystemTime, mut room_bytes: u64) {
         let mut known = std::mem::take(&mut self.0);
         let measured = |(_, it): (String, PathBuf)| {
@@ -74,7 +74,7 @@ impl Inventory {
         let mut all: Vec<_> = entries(shelf).map(measured).collect();
         all.sort_by_key(|((time, _), _)| Reverse(*time));
         for ((time, bytes), folder) in all {
-            // A time ahead is that of a clock that has been set back since.
+            // A future mtime means that the clock was set back.
             let age = now.duration_since(time).unwrap_or_else(|ahead| ahead.duration());
             if let Some(left) =
                 room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| age < KEPT_FOR)
@@ -82,7 +82,7 @@ impl Inventory {
                 room_bytes = left;
                 self.0.insert(folder, (time, bytes));
             } else if let Err(error) = remove_dir::remove(&folder, &[]) {
-                tracing::warn!(%error, "the logs of a deleted pod are yet to be removed");
+                tracing::warn!(%error, "cannot remove the logs of a deleted pod; will retry");
             }
         }
     }
@@ -104,7 +104,7 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(hour * 3600)
     }
 
-    /// Pods that were deleted at hours 1, 2 and so on, each with these logs.
+    /// Creates an archive of pods deleted at hours 1, 2 and so on, each with these logs.
     fn shelf(root: &Path, pods: &[&str], logs: &[&str]) -> PathBuf {
         for (at, pod) in (1..).zip(pods) {
             for log in logs.iter().map(|log| root.join(pod).join(log)) {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn last_pod_of_a_name_is_found_and_no_other() {
+    fn lookup_finds_only_the_latest_deleted_pod_with_the_name() {
         let root = tempfile::tempdir().expect("a folder");
         let pods = ["a_p_z", "a_p_y", "b_p_x", "a_p2_w"];
         let shelf = shelf(root.path(), &pods, &["c/9.log", "c/10.log", "c/10.log.2"]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_go_after_a_day_and_the_oldest_when_there_is_no_room() {
+    fn deleted_pod_logs_are_limited_by_age_and_size() {
         let root = tempfile::tempdir().expect("a folder");
         let shelf = shelf(root.path(), &["c", "b", "a"], &["c/0.log"]);
         let mut inventory = Inventory::default();

@@ -1,22 +1,21 @@
-//! One entry of a log in the CRI's format: `2026-11-21T10:34:28.123456789Z stdout F text`.
+//! Parser for CRI log entries: `2026-11-21T10:34:28.123456789Z stdout F text`.
 
 use super::LogOrigin;
 
 /// A parsed entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// The time as it stands there.
+    /// The unparsed timestamp.
     pub time: &'a str,
-    /// Which stream.
     pub origin: LogOrigin,
-    /// The line goes on in the next entry.
+    /// True if the line continues in the next entry.
     pub partial: bool,
     /// The text without a line end.
     pub text: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// Reads one line; `None` for a torn or foreign one.
+    /// Parses one line. Returns `None` if it is truncated or not in the CRI format.
     #[must_use]
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);

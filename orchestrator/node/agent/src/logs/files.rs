@@ -1,14 +1,14 @@
-//! The files of one log, from the oldest part to the newest.
+//! Navigation through the rotated files of a container log, from oldest to newest.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// What makes a file the same file under another name.
+/// Device and inode, which identify a file across renames.
 pub(super) type FileIdentity = (u64, u64);
 
-/// Where in a log to begin.
+/// A read position in a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LogPosition {
     pub(super) path: PathBuf,
@@ -19,12 +19,12 @@ pub(super) fn identity(metadata: &Metadata) -> FileIdentity {
     (metadata.dev(), metadata.ino())
 }
 
-/// Another file has the log's name now.
+/// Whether the log path now refers to a different file.
 pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> bool {
     fs::metadata(log).is_ok_and(|metadata| identity(&metadata) != held)
 }
 
-/// Where to begin: at the start of the oldest part, or `tail` entries before the end; `None` if there is no file.
+/// Returns the start of the oldest file, or the position `tail` entries before the end. `None` if no file exists.
 pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosition>> {
     let parts = parts(log)?;
     let Some(mut left) = tail else {
@@ -42,8 +42,8 @@ pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosit
     Ok(place)
 }
 
-/// The part that was begun after the one that is held, which may have another name by now. A part that is gone was
-/// older than all that are left.
+/// Returns the file that follows the open one, which may have been renamed. If the open file was deleted, it is older than all remaining
+/// files.
 pub(super) fn after(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf>> {
     let parts = parts(log)?;
     let mut known = Vec::with_capacity(parts.len());
@@ -56,7 +56,7 @@ pub(super) fn after(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf
     Ok(known.into_iter().nth(next).map(|(_, path)| path))
 }
 
-/// The parts of a log that exist, the oldest first: `<log>.n` … `<log>.1`, `<log>`.
+/// The existing files of a log, oldest first: `<log>.n` … `<log>.1`, `<log>`.
 fn parts(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(folder), Some(name)) = (log.parent(), log.file_name().and_then(|name| name.to_str()))
     else {
@@ -85,7 +85,7 @@ fn parts(log: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(parts.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Where the last `count` lines of a file begin, and how many there are.
+/// Returns the offset of the last `count` lines and the number of lines found.
 fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -98,7 +98,7 @@ fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
         let chunk = buffer.get_mut(..usize::try_from(size).unwrap_or(0)).unwrap_or_default();
         file.read_exact(chunk)?;
         for (after, byte) in (start.saturating_add(1)..=end).rev().zip(chunk.iter().rev()) {
-            // The line end at the very end closes the last line, and begins none.
+            // A trailing newline does not start another line.
             if *byte == b'\n' && after != length {
                 seen = seen.saturating_add(1);
                 if seen == count {

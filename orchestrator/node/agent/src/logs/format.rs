@@ -1,4 +1,4 @@
-//! From entries to the bytes that a client sees.
+//! Log entry filtering and formatting for `kubectl logs`.
 
 use jiff::Timestamp;
 
@@ -33,7 +33,7 @@ impl Format {
         }
     }
 
-    /// Appends what the client sees of whole lines of the log. A line that is no entry is left out.
+    /// Formats complete log lines into `out`. Malformed lines are skipped.
     pub(super) fn write(&mut self, lines: &[u8], out: &mut Vec<u8>) -> Progress {
         for entry in lines.split_inclusive(|byte| *byte == b'\n').filter_map(Entry::parse) {
             if !self.wants(&entry) {

@@ -1,4 +1,4 @@
-//! `/var/log/containers`: a link to each log, whose name says whose it is. Log shippers look there.
+//! Container log symlinks in `/var/log/containers`, for log shippers. Each link's name identifies the pod and container.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,9 +12,9 @@ fn folder(logs: &Path) -> PathBuf {
     logs.with_file_name("containers")
 }
 
-/// Links a log that is there, below `logs`.
+/// Creates the symlink for an existing log under `logs`.
 pub(crate) fn make(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -> io::Result<()> {
-    // Their patterns want an id of 64 letters.
+    // Log shippers' patterns expect a 64-character container ID.
     let id = digest(&[&pod.uid]) + &digest(&[&instance.id()]);
     let name = format!("{}_{}_{}-{id}.log", pod.name, pod.namespace, instance.container);
     fs::create_dir_all(folder(logs))?;
@@ -24,7 +24,7 @@ pub(crate) fn make(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -
     }
 }
 
-/// Removes those whose logs are gone. What stays is tried again by the next sweep.
+/// Removes dangling symlinks. The next sweep retries failures.
 pub(crate) fn sweep(logs: &Path) {
     for link in fs::read_dir(folder(logs)).into_iter().flatten().flatten().map(|it| it.path()) {
         if fs::read_link(&link).is_ok_and(|log| !log.exists() && !is_rotating(&log)) {
@@ -33,7 +33,7 @@ pub(crate) fn sweep(logs: &Path) {
     }
 }
 
-/// For a moment, a log has only its older parts.
+/// Whether a log is in mid-rotation, when briefly only its rotated files exist.
 fn is_rotating(log: &Path) -> bool {
     let mut beside =
         log.parent().and_then(|it| fs::read_dir(it).ok()).into_iter().flatten().flatten();
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_lasts_as_long_as_any_part_of_its_log() -> io::Result<()> {
+    fn log_symlink_is_kept_while_any_rotated_file_exists() -> io::Result<()> {
         let top = tempfile::tempdir()?;
         let [logs, log, older] = ["pods", "0.log", "0.log.1"].map(|it| top.path().join(it));
         let [namespace, name, uid, container] = ["ns", "p", "u", "c"].map(str::to_owned);

@@ -1,4 +1,4 @@
-//! Logs in a folder of the machine that runs the tests.
+//! Tests of the container log reader, using temporary directories.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -20,7 +20,7 @@ fn line(second: u32, text: &str) -> String {
     format!("2026-11-21T10:00:{second:02}.000000000Z stdout F {text}\n")
 }
 
-/// Three parts with the entries 0 to 8.
+/// Creates a log of three files with the entries 0 to 8.
 fn log(dir: &tempfile::TempDir) -> PathBuf {
     let path = dir.path().join("0.log");
     for (name, range) in [("0.log.2", 0..3), ("0.log.1", 3..6), ("0.log", 6..9)] {
@@ -41,13 +41,13 @@ async fn read(path: &Path, options: LogOptions) -> String {
 }
 
 #[tokio::test]
-async fn whole_log_comes_from_all_its_parts_in_order() {
+async fn log_is_read_from_all_rotated_files_in_order() {
     let dir = tempfile::tempdir().expect("a folder");
     assert_eq!(read(&log(&dir), LogOptions::default()).await, "0\n1\n2\n3\n4\n5\n6\n7\n8\n");
 }
 
 #[tokio::test]
-async fn tail_reaches_into_older_parts() {
+async fn tail_includes_rotated_files() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = log(&dir);
     for (count, expected) in [
@@ -63,7 +63,7 @@ async fn tail_reaches_into_older_parts() {
 }
 
 #[tokio::test]
-async fn since_stream_limit_and_timestamps_do_what_they_say() {
+async fn since_stream_limit_and_timestamps_options_apply() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
     append(&path, &line(1, "one"));
@@ -85,7 +85,7 @@ async fn since_stream_limit_and_timestamps_do_what_they_say() {
 }
 
 #[tokio::test]
-async fn bytes_of_a_line_come_out_exactly_as_they_went_in() {
+async fn log_line_bytes_are_preserved() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
     append(
@@ -133,7 +133,7 @@ async fn follower_crosses_rotations_and_ends_with_its_container() {
 }
 
 #[tokio::test]
-async fn follower_of_a_log_that_is_not_there_yet_waits_for_it() {
+async fn follower_waits_for_the_first_log_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
     let over = Arc::new(AtomicBool::new(false));

@@ -1,4 +1,4 @@
-//! One pod on this node: carries out what its lifecycle commands, and remembers what that needs of earlier commands.
+//! Per-pod runtime: executes lifecycle commands and holds the state that they share.
 
 mod images;
 mod instances;
@@ -29,11 +29,11 @@ pub(crate) struct PodRuntime {
     pub(crate) name: PodRef,
     pub(crate) host: Arc<Host>,
     known: Mutex<RuntimeState>,
-    /// Told when the pod's object says that it is being deleted.
+    /// Notified when the Pod has a deletion timestamp.
     deleted: Notify,
 }
 
-/// What effects leave behind for later ones.
+/// Results of earlier commands that later commands need.
 struct RuntimeState {
     pod: Arc<Pod>,
     volumes: PublishedVolumes,
@@ -43,12 +43,12 @@ struct RuntimeState {
     running: RunningSandbox,
 }
 
-/// What a running pod has. After a restart of this program it comes from the pod's record and its shim.
+/// State of a running pod. After a process restart it is recovered from the pod record and the shim.
 #[derive(Default)]
 pub(crate) struct RunningSandbox {
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) shim_pid: Option<i32>,
-    /// By container, as the status names them: by digest, since a tag may have moved.
+    /// Image IDs by container, as reported in the status. Digests are used because tags can move.
     pub(crate) image_ids: BTreeMap<String, String>,
 }
 
@@ -81,13 +81,13 @@ impl PodRuntime {
 
     /// The network namespace in which the pod runs.
     pub(crate) async fn network(&self) -> Result<PathBuf, StreamError> {
-        // The shim itself says which process it is: one that is gone may have left its number to another.
+        // Ask the shim for its PID, because the PID of a dead shim may have been reused.
         let shim = self.shim().status().await;
         let pid = shim.map_err(|_| StreamError::NoSandbox(self.name.name.clone()))?.pid;
         Ok(PathBuf::from(format!("/proc/{pid}/ns/net")))
     }
 
-    /// The address at which others know the pod.
+    /// The primary pod IP.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         let given = self.known(|known| known.running.addresses.first().copied())?;
         if self.is_on_host() { self.host.addresses.borrow().first().copied() } else { Some(given) }
@@ -97,12 +97,12 @@ impl PodRuntime {
         self.pod().spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
     }
 
-    /// The log of an instance.
+    /// The log path of a container instance.
     pub(crate) fn log(&self, instance: &Instance) -> PathBuf {
         self.log_dir().join(container::log_path(instance))
     }
 
-    /// Carries out a command that needs nothing but this.
+    /// Executes a command that needs only the pod's runtime state.
     pub(super) async fn carry_out(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
@@ -137,7 +137,7 @@ impl PodRuntime {
             PodCommand::RunHook { instance, hook } => Some(self.run_hook(instance, hook).await),
             PodCommand::RunProbe { instance, probe } => Some(self.run_probe(instance, probe).await),
             PodCommand::WithdrawEndpoint => {
-                // The pod waits no longer than this, whatever comes of it.
+                // Continue after the timeout even if draining has not finished.
                 let limit = self.host.config.withdraw_limit;
                 let withdrawn = self.host.env.network.withdrawn(&self.name);
                 let _late = tokio::time::timeout(limit, withdrawn).await;
@@ -150,7 +150,7 @@ impl PodRuntime {
         }
     }
 
-    /// Carries out a command that nobody waits to hear of.
+    /// Executes a command that produces no event.
     async fn carry_out_silently(self: &Arc<Self>, command: PodCommand) {
         match command {
             PodCommand::RefreshVolumes => self.refresh_volumes().await,
@@ -160,7 +160,7 @@ impl PodRuntime {
             }
             PodCommand::Forget => self.forget().await,
             other => {
-                tracing::error!(pod = %self.name, command = ?other, "nobody carries out a command");
+                tracing::error!(pod = %self.name, command = ?other, "no handler for pod command");
             }
         }
     }
@@ -173,26 +173,26 @@ impl PodRuntime {
                 let pod = runtime.pod();
                 runtime
                     .write_etc(&pod)
-                    .map_err(|error| format!("cannot write the pod's own files: {error}"))?;
+                    .map_err(|error| format!("cannot write the pod's /etc files: {error}"))?;
                 let facts = runtime
                     .host
                     .field_facts(runtime.known(|known| known.running.addresses.clone()));
                 runtime.host.volumes.set_up(&pod, &runtime.volume_folders(), &facts)
             })
             .await?;
-        // They are kept up to date whether or not the rest comes.
+        // Store these volumes now, so that they are refreshed even if the PVC volumes fail.
         self.known(|known| known.volumes = volumes);
         let pod = self.pod();
         let claimed = tokio::select! {
             biased;
             claimed = self.host.claims.provide(&pod) => claimed?,
-            () = self.deleted.notified() => return Err("the pod is deleted".to_owned().into()),
+            () = self.deleted.notified() => return Err("the pod is being deleted".to_owned().into()),
         };
         self.known(|known| known.volumes.extend(claimed));
         Ok(())
     }
 
-    /// Brings files from objects up to date; what is missing meanwhile keeps its last content.
+    /// Refreshes volumes that project API objects. Files of a missing object keep their last content.
     pub(crate) async fn refresh_volumes(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
         let refreshed = self
@@ -209,11 +209,11 @@ impl PodRuntime {
             })
             .await;
         if let Err(error) = refreshed {
-            tracing::warn!(pod = %self.name, error, "the pod's volumes are not up to date");
+            tracing::warn!(pod = %self.name, error, "cannot refresh the pod's volumes");
         }
     }
 
-    /// Starts the shim, unless it runs. Returns its subscription unless someone listens already.
+    /// Starts the shim unless it is running. Returns a subscription unless a listener already exists.
     pub(crate) async fn start_sandbox(
         self: &Arc<Self>,
         listening: bool,
@@ -287,13 +287,13 @@ impl PodRuntime {
         self.blocking(move || pod_cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
     }
 
-    /// Removes the last traces of the pod, in the background if that takes more than once.
+    /// Removes the pod's remaining files, and retries in the background on failure.
     pub(crate) async fn forget(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
         let forgotten =
             self.blocking(move || pod_cleanup::remove_traces(&runtime.host, &runtime.name)).await;
         if let Err(error) = forgotten {
-            tracing::warn!(pod = %self.name, error, "traces of the pod are left");
+            tracing::warn!(pod = %self.name, error, "cannot remove the pod's remaining files; will retry");
             pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
         }
     }
@@ -330,7 +330,7 @@ impl PodRuntime {
     }
 
     fn known<T>(&self, use_it: impl FnOnce(&mut RuntimeState) -> T) -> T {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         use_it(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

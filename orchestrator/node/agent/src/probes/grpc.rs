@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
 use crate::http::dial_error;
 
-/// An answer has seven bytes; the pod that sends it is not trusted.
+/// Response size limit. A valid response has seven bytes, and the pod is untrusted.
 const ANSWER_BYTES_MAX: usize = 1024;
 
 pub(super) async fn check(
@@ -21,7 +21,7 @@ pub(super) async fn check(
     limit: Duration,
 ) -> ProbeOutcome {
     let Some(address) = pod.zip(u16::try_from(action.port).ok()).map(SocketAddr::from) else {
-        return ProbeOutcome::Unknown("the probe's address or port is not known".to_owned());
+        return ProbeOutcome::Unknown("cannot resolve the probe's address or port".to_owned());
     };
     let service = action.service.as_deref().unwrap_or_default();
     match tokio::time::timeout(limit, ask(address, service)).await {

@@ -1,4 +1,4 @@
-//! Removal among real mounts, each test in a mount namespace of its own. Needs root.
+//! Directory removal tests with real mounts, each in a private mount namespace. Requires root.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,7 +13,7 @@ use rustix::mount::{
 use super::{RemovalError, remove};
 use crate::mounts::{self, testing::in_own_mounts};
 
-/// A folder that is to go, beside one that has to stay.
+/// Creates a directory to remove and a sibling that must survive.
 fn folders() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) {
     let dir = tempfile::tempdir().expect("a folder");
     let (doomed, disk) = (dir.path().join("doomed"), dir.path().join("disk"));
@@ -36,7 +36,7 @@ fn is_kept(disk: &Path) -> bool {
 }
 
 #[test]
-fn links_are_removed_and_what_they_lead_to_is_not() {
+fn removal_deletes_symlinks_but_not_their_targets() {
     let (_dir, doomed, disk) = folders();
     symlink(&disk, doomed.join("a/link")).expect("a link");
     symlink(disk.join("kept"), doomed.join("file")).expect("a link");
@@ -50,7 +50,7 @@ fn links_are_removed_and_what_they_lead_to_is_not() {
 }
 
 #[test]
-fn bind_mount_of_the_same_device_keeps_its_files_and_is_named() {
+fn same_device_bind_mount_is_kept_and_reported() {
     in_own_mounts(|| {
         let (_dir, doomed, disk) = folders();
         let point = doomed.join("a/b");
@@ -66,7 +66,7 @@ fn bind_mount_of_the_same_device_keeps_its_files_and_is_named() {
 }
 
 #[test]
-fn mounted_files_and_the_folder_itself_are_kept_too() {
+fn mounted_file_and_mounted_root_are_kept() {
     in_own_mounts(|| {
         let (_dir, doomed, disk) = folders();
         let file = doomed.join("a/file");
@@ -81,7 +81,7 @@ fn mounted_files_and_the_folder_itself_are_kept_too() {
 }
 
 #[test]
-fn what_is_on_record_is_unmounted_unless_it_carries_something_unknown() {
+fn recorded_mount_is_unmounted_unless_it_has_foreign_submounts() {
     in_own_mounts(|| {
         let (_dir, doomed, disk) = folders();
         let ours = doomed.join("a/b");
@@ -108,7 +108,7 @@ fn what_is_on_record_is_unmounted_unless_it_carries_something_unknown() {
 }
 
 #[test]
-fn unmounting_a_bind_mount_leaves_mounted_what_it_was_made_from() {
+fn unmounting_bind_mount_does_not_propagate_to_source() {
     in_own_mounts(|| {
         let (_dir, doomed, disk) = folders();
         let below = disk.join("below");
@@ -126,8 +126,8 @@ fn unmounting_a_bind_mount_leaves_mounted_what_it_was_made_from() {
 }
 
 #[test]
-fn folders_nested_deeper_than_any_path_go() {
-    // So much that it is moved up twice.
+fn removal_handles_nesting_deeper_than_path_max() {
+    // Deep enough to be moved up twice.
     const DEPTH: usize = super::LEVELS_MAX * 2 + 500;
     let (_dir, doomed, _) = folders();
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -143,7 +143,7 @@ fn folders_nested_deeper_than_any_path_go() {
 }
 
 #[test]
-fn folder_with_more_folders_than_are_remembered_goes() {
+fn removal_handles_more_subdirectories_than_one_batch() {
     let (_dir, doomed, _) = folders();
     for number in 0..=super::FOLDERS_AT_ONCE {
         fs::create_dir(doomed.join(number.to_string())).expect("a folder");

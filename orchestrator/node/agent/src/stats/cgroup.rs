@@ -1,4 +1,4 @@
-//! The counters of one control group (the kernel's `admin-guide/cgroup-v2` and `accounting/psi`).
+//! cgroup v2 usage counters and PSI (see the kernel's `admin-guide/cgroup-v2` and `accounting/psi`).
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -10,7 +10,7 @@ pub(super) fn cpu_nanos(group: &Path) -> Option<u64> {
     counter(&read_to_string(group.join("cpu.stat")).ok()?, "usage_usec")?.checked_mul(1000)
 }
 
-/// All but rates.
+/// Reads a cgroup's counters. Rates are not filled in.
 pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
     let usage_core_nano_seconds = cpu_nanos(group)?;
     let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
@@ -32,7 +32,7 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
     })
 }
 
-/// The memory of a group that the kernel cannot take back: all but its caches.
+/// A cgroup's unreclaimable memory: usage minus caches.
 pub(crate) fn held_bytes(group: &Path) -> u64 {
     let (all, of) = memory_of(group);
     all.saturating_sub(
@@ -42,13 +42,13 @@ pub(crate) fn held_bytes(group: &Path) -> u64 {
     )
 }
 
-/// The bytes that a group uses, and the counters of its `memory.stat` by their names.
+/// Returns a cgroup's memory usage in bytes and a lookup function for its `memory.stat`.
 fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
     let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
     let stat = read_to_string(group.join("memory.stat"))
         .unwrap_or_else(|_| format!("anon {}", anonymous_bytes(group)));
     let of = move |name: &str| counter(&stat, name).unwrap_or_default();
-    // The root has no such file.
+    // The root cgroup has no `memory.current`.
     let all = read("memory.current")
         .trim()
         .parse()
@@ -70,7 +70,7 @@ fn anonymous_bytes(group: &Path) -> u64 {
     own.chain(children.map(|it| anonymous_bytes(&it.path()))).fold(0, u64::saturating_add)
 }
 
-/// The id of one of its processes.
+/// The PID of any process in the cgroup.
 pub(super) fn any_process(group: &Path) -> Option<String> {
     read_to_string(group.join("cgroup.procs")).ok()?.lines().next().map(str::to_owned)
 }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_working_set_is_without_cold_files() {
+    fn working_set_excludes_inactive_file_pages() {
         let group = tempfile::tempdir().expect("a folder");
         let write =
             |file, text: &str| std::fs::write(group.path().join(file), text).expect("a file");

@@ -1,4 +1,4 @@
-//! What runs on this node, as data for its metrics.
+//! Inventory of running pods and containers, for the node's metrics.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -14,20 +14,20 @@ use crate::host::Host;
 use crate::pod::spec;
 use crate::volume_manager::usage::PodVolumeUsage;
 
-/// See the module.
+/// A snapshot of the running pods, for metrics.
 #[derive(Debug, Clone, Default)]
 pub struct PodInventory {
     /// Where cgroup2 is mounted.
     pub root: PathBuf,
-    /// Of each pod in which something runs, and of each container that does.
+    /// The cgroups of all running containers and their pods.
     pub groups: Vec<Cgroup>,
-    /// From learning of a pod until it ran, with the pulls of its images and its init containers.
+    /// Pod start latency, from first seeing a pod until it runs, including image pulls and init containers.
     pub pod_starts: Histogram,
-    /// How full the volumes are that pods have by claims and from drivers.
+    /// Usage of PVC and driver-provided volumes.
     pub volumes: Vec<PodVolumeUsage>,
 }
 
-/// Since when a pod is known that has not run yet.
+/// The time at which a pending pod was first seen.
 pub(crate) struct PendingSince(Mutex<Option<Instant>>);
 
 impl PendingSince {
@@ -35,7 +35,7 @@ impl PendingSince {
         Self(Mutex::new(pod.status.as_ref().is_none_or(is_pending).then(Instant::now)))
     }
 
-    /// Notes how long it took, once. A pod that is refused never starts.
+    /// Records the start latency once. Rejected pods never start and are not counted.
     pub(crate) fn see(&self, status: &PodStatus, host: &Host) {
         let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let since = since.take_if(|_| !is_pending(status));

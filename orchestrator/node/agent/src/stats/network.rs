@@ -4,7 +4,7 @@ use std::fs::read_to_string;
 
 use podium_types::kinds::metrics::summary::Network;
 
-/// Those of the link that the first route of a process goes by: its default route, if it has one.
+/// Reads the counters of the interface in a process's first route, which is the default route if one exists.
 pub(super) fn main(process: &str) -> Option<Network> {
     let read = |file| read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let (routes, links) = (read("route")?, read("dev")?);

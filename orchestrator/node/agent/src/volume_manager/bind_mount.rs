@@ -1,4 +1,4 @@
-//! Mounts that drivers have in common. None of them but [`usage`] asks a file system anything: its server may be gone.
+//! Mount helpers shared by volume drivers. Only [`usage`] accesses the mounted file system, whose server may be down.
 
 use std::ffi::CString;
 use std::fs;
@@ -14,7 +14,7 @@ use rustix::mount::{
 use super::driver::{DriverError, UsageAmounts, VolumeUsage};
 use crate::mounts;
 
-/// Options that are the mount's and not the file system's, each with the one that undoes it.
+/// Options that map to mount flags instead of file system data, each with its negation.
 const FLAGS: [(&str, &str, MountFlags); 11] = [
     ("ro", "rw", MountFlags::RDONLY),
     ("nosuid", "suid", MountFlags::NOSUID),
@@ -29,17 +29,17 @@ const FLAGS: [(&str, &str, MountFlags); 11] = [
     ("dirsync", "defaults", MountFlags::DIRSYNC),
 ];
 
-/// `mountOptions` as mount(2) takes them.
+/// `mountOptions` converted for mount(2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MountOptions {
-    /// What every file system has.
+    /// The generic mount flags.
     pub(super) flags: MountFlags,
-    /// The rest, with commas between.
+    /// File-system-specific options, comma-separated.
     pub(super) data: CString,
 }
 
 impl MountOptions {
-    /// Reads them as mount(8) does: the later of two wins.
+    /// Parses options like mount(8): the later of two conflicting options wins.
     pub(super) fn parse(options: &[String]) -> Result<Self, DriverError> {
         let (mut flags, mut rest) = (MountFlags::empty(), Vec::new());
         let is_for_the_kernel = |option: &&str| !["", "_netdev", "nofail"].contains(option);
@@ -50,22 +50,22 @@ impl MountOptions {
             }
         }
         let data = CString::new(rest.join(","));
-        Ok(Self { flags, data: data.map_err(|_| DriverError("mountOptions have a NUL".into()))? })
+        Ok(Self { flags, data: data.map_err(|_| DriverError("mountOptions must not contain a NUL byte".into()))? })
     }
 }
 
-/// Whether something is mounted there.
+/// Whether the path is a mount point.
 ///
 /// # Errors
-/// The kernel's table cannot be read.
+/// Fails if the mount table cannot be read.
 pub fn is_mount_point(path: &Path) -> Result<bool, DriverError> {
     Ok(mounts::options_at(path).map_err(DriverError::of("look for mounts on", path))?.is_some())
 }
 
-/// Shows a folder, a file or a device at `to` as well, unless something is mounted there. `to` is made, but not the folder above it.
+/// Bind-mounts a directory, file or device at `to`, unless that is already a mount point. Creates `to` but not its parent.
 ///
 /// # Errors
-/// The kernel refuses.
+/// Fails if a system call fails.
 pub fn bind_mount(from: &Path, to: &Path, read_only: bool) -> Result<(), DriverError> {
     if !is_mount_point(to)? {
         let found = statx(CWD, from, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
@@ -81,22 +81,22 @@ pub fn bind_mount(from: &Path, to: &Path, read_only: bool) -> Result<(), DriverE
         mount_bind(from, to).map_err(DriverError::of("mount the volume on", to))?;
     }
     if read_only {
-        // The flags that it has from its source would be lost otherwise.
+        // Preserve the flags inherited from the source, which a remount would clear.
         let had = mounts::options_at(to).map_err(DriverError::of("look for mounts on", to))?;
         let flags = MountOptions::parse(had.as_slice())?.flags;
         mount_remount(to, flags | MountFlags::BIND | MountFlags::RDONLY, c"")
-            .map_err(DriverError::of("forbid writing to", to))?;
+            .map_err(DriverError::of("set the read-only flag on", to))?;
     }
     Ok(())
 }
 
-/// Takes away all that is mounted there, at once; a file system is closed when its last user has gone.
+/// Lazily unmounts all mounts at a path. Each file system is closed when it is no longer in use.
 ///
 /// # Errors
-/// The kernel refuses.
+/// Fails if a system call fails.
 pub fn unmount_all(path: &Path) -> Result<(), DriverError> {
     while is_mount_point(path)? {
-        // A bind mount is tied to what it was made from, where everything below would be unmounted with it.
+        // Make the mount private, or unmounts below it would propagate to the bind source.
         mount_change(path, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
             .and_then(|()| unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))
             .map_err(DriverError::of("unmount", path))?;
@@ -104,7 +104,7 @@ pub fn unmount_all(path: &Path) -> Result<(), DriverError> {
     Ok(())
 }
 
-/// How full the file system of a folder is. A device has none.
+/// File system usage of a directory. `None` for a device.
 pub(super) fn usage(target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
     if !target.is_dir() {
         return Ok(None);
@@ -127,7 +127,7 @@ mod tests {
     use crate::mounts::testing::in_own_mounts;
 
     #[test]
-    fn options_are_the_mounts_or_the_file_systems_and_the_later_wins() {
+    fn mount_options_split_into_flags_and_data_and_last_wins() {
         let options = ["ro,noatime", "discard", "rw", "commit=9"].map(str::to_owned);
         let parsed = MountOptions::parse(&options).expect("options");
         assert_eq!(
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bind_mount_is_made_once_and_keeps_the_flags_of_its_source_when_it_is_read_only() {
+    fn read_only_bind_mount_is_idempotent_and_keeps_source_flags() {
         in_own_mounts(|| {
             let dir = tempfile::tempdir().expect("a folder");
             let (from, to) = (dir.path().join("from"), dir.path().join("to"));

@@ -1,6 +1,6 @@
-//! A driver in a pod: the node service of the Container Storage Interface (specification 1.11, `csi.proto`) over its socket.
+//! CSI node service client (Container Storage Interface 1.11, `csi.proto`) for drivers that run in pods.
 //!
-//! The numbers of fields are that file's. Its controller service is called by the driver's own sidecars, which need only the API.
+//! Field numbers follow `csi.proto`. The controller service is called by the driver's own sidecars, which need only the API server.
 
 mod registry;
 
@@ -23,9 +23,9 @@ use crate::grpc;
 
 pub(super) use registry::{Registry, SOCKETS, watch};
 
-/// How long a call may take. Kubelet's limit, which drivers are made for.
+/// Call timeout. Matches the kubelet's, which drivers are designed for.
 const CALL_LIMIT: Duration = Duration::from_secs(120);
-/// No answer of the node service comes near this.
+/// Response size limit, far above any real node service response.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// `NodeServiceCapability.RPC.Type`
@@ -35,7 +35,7 @@ const EXPAND_VOLUME: u64 = 3;
 const SINGLE_NODE_MULTI_WRITER: u64 = 5;
 const VOLUME_MOUNT_GROUP: u64 = 6;
 
-/// See the module.
+/// A registered CSI node plugin.
 pub(super) struct Plugin {
     name: String,
     endpoint: PathBuf,
@@ -44,14 +44,14 @@ pub(super) struct Plugin {
 }
 
 impl Plugin {
-    /// Asks a driver what it can do, and what it knows of this node.
+    /// Queries a driver's capabilities and node info.
     async fn meet(name: String, endpoint: PathBuf) -> Result<Self, DriverError> {
         let ask = |method| call(&endpoint, "csi.v1.Node", method, Message::default());
         let (info, capabilities) = (ask("NodeGetInfo").await?, ask("NodeGetCapabilities").await?);
         let segments = parts(&info, 3).flat_map(|topology| parts(topology, 1));
         let node = NodeInfo {
             id: text(&info, 1),
-            // It is signed, and no driver means a number below 0.
+            // The field is signed. Negative values are treated as unset.
             volumes_max: Some(number(&info, 2))
                 .filter(|it| i64::try_from(*it).is_ok())
                 .unwrap_or(0),
@@ -66,12 +66,12 @@ impl Plugin {
         self.capabilities.contains(&capability)
     }
 
-    /// Blocks.
+    /// Calls a node service method. Blocks.
     fn ask(&self, method: &str, request: Request) -> Result<Bytes, DriverError> {
         Handle::current().block_on(call(&self.endpoint, "csi.v1.Node", method, request.0))
     }
 
-    /// Where the volume is staged; nowhere, if the driver stages none.
+    /// The staging path. Empty if the driver does not support staging.
     fn staging<'a>(&self, place: &'a VolumeLocation) -> &'a Path {
         if self.can(STAGE_UNSTAGE_VOLUME) { &place.staging } else { Path::new("") }
     }
@@ -94,7 +94,7 @@ impl Plugin {
     }
 }
 
-/// `VolumeCapability.AccessMode.Mode`. Older drivers do not tell one pod from one node.
+/// `VolumeCapability.AccessMode.Mode`. Older drivers do not distinguish single-pod from single-node access.
 fn access_mode(access: AccessMode, counts_pods: bool) -> u64 {
     match (access, counts_pods) {
         (AccessMode::OneNode | AccessMode::OnePod, false) => 1,
@@ -120,7 +120,7 @@ impl VolumeDriver for Plugin {
     }
 
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        // What the node says of a pod wins over what the pod says of itself.
+        // Pod info from the node overrides attributes that the pod supplied.
         let mut context = volume.attributes.clone();
         context.extend(to.context.clone());
         let mut request = Request::about(&volume.place)
@@ -183,12 +183,12 @@ impl VolumeDriver for Plugin {
     }
 }
 
-/// A message that is being written. What is empty is left out.
+/// A protobuf request builder that omits empty fields.
 #[derive(Default)]
 struct Request(Message);
 
 impl Request {
-    /// Every call about a volume names it first.
+    /// Starts a request with the volume ID, which is always field 1.
     fn about(place: &VolumeLocation) -> Self {
         Self::default().text(1, &place.handle)
     }
@@ -216,7 +216,7 @@ impl Request {
     }
 }
 
-/// The texts or messages in a field of a message.
+/// The string or message values of a protobuf field.
 fn parts(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     Fields::of(message).flatten().filter_map(move |found| match found {
         (number, WireValue::Bytes(bytes)) if number == field => Some(bytes),
@@ -247,6 +247,6 @@ async fn call(
         let answer = grpc::call(stream, &url, request, ANSWER_BYTES_MAX).await;
         answer.map_err(|error| DriverError(format!("{method}: {error}")))
     };
-    let late = |_| Err(DriverError(format!("{method}: no answer in {CALL_LIMIT:?}")));
+    let late = |_| Err(DriverError(format!("{method}: timed out after {CALL_LIMIT:?}")));
     tokio::time::timeout(CALL_LIMIT, asked).await.unwrap_or_else(late)
 }

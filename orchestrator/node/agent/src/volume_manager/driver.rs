@@ -1,4 +1,4 @@
-//! What makes a volume that is not the pod's own usable on a node: the seam between the agent and storage.
+//! Volume driver interface between the agent and persistent storage.
 //!
 //! ```text
 //!            once per node        once per pod
@@ -6,17 +6,17 @@
 //!                                            grow, usage
 //! ```
 //!
-//! The steps and their words are those of the node service of the Container Storage Interface (CSI specification 1.11).
+//! The steps and their names follow the CSI node service (Container Storage Interface 1.11).
 //!
-//! # What a driver can rely on, and what it owes
+//! # Driver contract
 //!
-//! - Each call may be repeated, also after this program or the machine was stopped in the middle of it, and must then complete
-//!   it; what is done already is a success. So is taking down what was never set up.
-//! - Calls about one volume come one after the other, but for [`VolumeDriver::usage`]. Each runs on a thread of its own, inside the
-//!   runtime's context, and may block for as long as it must: only who needs this volume waits.
-//! - That a volume is staged or published is on record before the call, and the way back is gone until it has succeeded. A
-//!   driver needs no record of its own for that.
-//! - The volume's owner and group (`fsGroup`), `subPath`, and who may use it, are the agent's.
+//! - Calls must be idempotent, and must complete an operation that a process restart or reboot interrupted. Tearing down a volume that was
+//!   never set up succeeds.
+//! - Calls for one volume are serialized, except for [`VolumeDriver::usage`]. Each runs on its own thread in the async runtime's context
+//!   and may block indefinitely: only users of that volume wait.
+//! - The agent records staging and publishing before the call, and retries teardown until it succeeds. Drivers need no records of their own
+//!   for this.
+//! - The agent handles ownership (`fsGroup`), `subPath` and access control.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,68 +27,68 @@ use thiserror::Error;
 
 use super::bind_mount;
 
-/// The drivers that are part of the node, by the name that stands in a PersistentVolume's `spec.csi.driver`. Their volumes are not
-/// attached. No driver in a pod can register under one of these names. `nfs.podium.dev` also gets the source `nfs` of pods and of
-/// PersistentVolumes, with the attributes `server` and `share`.
+/// The built-in drivers, keyed by a PersistentVolume's `spec.csi.driver`. Their volumes need no attach step, and external drivers cannot
+/// register these names. `nfs.podium.dev` also handles the `nfs` source of pods and PersistentVolumes, with the attributes `server` and
+/// `share`.
 pub type BuiltInDrivers = BTreeMap<String, Arc<dyn VolumeDriver>>;
 
-/// A kind of storage, on this node.
+/// The node side of a storage driver.
 pub trait VolumeDriver: Send + Sync + 'static {
-    /// Opens the volume on this node: its file system is then mounted on [`VolumeLocation::staging`], a folder that exists. Of a block
-    /// volume, the device is then at [`VolumeLocation::staged_device`] (see [`bind_mount`](super::bind_mount::bind_mount)).
+    /// Stages the volume by mounting its file system on the existing directory [`VolumeLocation::staging`]. A block volume's device is
+    /// placed at [`VolumeLocation::staged_device`] (see [`bind_mount`](super::bind_mount::bind_mount)).
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError>;
 
-    /// Shows the volume to one pod at [`PublishRequest::target`]. The folder above that exists. As provided, it binds what is staged.
+    /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default bind-mounts the staged
+    /// volume.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         let place = &volume.place;
         let staged = if volume.block { place.staged_device() } else { place.staging.clone() };
         bind_mount::bind_mount(&staged, &to.target, to.read_only)
     }
 
-    /// Whether it sees to [`NodeVolume::group`] itself, so that no file has to be changed for it.
+    /// Whether the driver applies [`NodeVolume::group`] itself, so that the agent need not change file ownership.
     fn applies_group(&self) -> bool {
         false
     }
 
-    /// Makes what is open on this node as large as [`NodeVolume::capacity_bytes`], while pods use it, one of them at `target`.
-    /// Called when a PersistentVolume has more capacity than the status of its claim, which is written afterwards.
+    /// Expands the volume online to [`NodeVolume::capacity_bytes`]. `target` is one of its publish paths. Called when the
+    /// PersistentVolume's capacity exceeds that in the PVC status, which is updated afterwards.
     fn grow(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError>;
 
-    /// How full the volume is; nothing if that cannot be told. As provided, it asks the file system.
+    /// Returns the volume's usage, or `None` if unknown. The default queries the file system.
     fn usage(&self, _: &VolumeLocation, target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
         bind_mount::usage(target)
     }
 
-    /// Takes the volume from a pod whose processes are dead. As provided, it unmounts without asking the file system anything.
+    /// Unpublishes the volume from a pod whose processes have exited. The default unmounts without accessing the file system.
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
         bind_mount::unmount_all(target)
     }
 
-    /// Closes the volume on this node; no pod has it any more. Its data stay. When this succeeds, the volume may be opened elsewhere.
+    /// Unstages a volume that no pod uses, keeping its data. After success, another node may open the volume.
     fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError>;
 }
 
-/// Which volume, and where it is on this node: all that is known when it is taken down, since its objects may be gone.
+/// A volume's handle and staging path. Teardown has only this information, because the API objects may be gone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeLocation {
-    /// `spec.csi.volumeHandle`. Who may write PersistentVolumes chose it: it is no safe part of a path.
+    /// `spec.csi.volumeHandle`. Chosen by any user who can write PersistentVolumes, so it is unsafe as a path component.
     pub handle: String,
-    /// The volume's own folder on this node.
+    /// The volume's staging directory.
     pub staging: PathBuf,
 }
 
 impl VolumeLocation {
-    /// Where the device of a block volume is while it is staged.
+    /// The device path of a staged block volume.
     #[must_use]
     pub fn staged_device(&self) -> PathBuf {
         self.staging.join("device")
     }
 }
 
-/// A volume as its PersistentVolume, or the pod that names it directly, describes it.
+/// A volume as described by its PersistentVolume or inline in a pod.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct NodeVolume {
-    /// Which, and where.
     pub place: VolumeLocation,
     /// `volumeMode: Block`: pods get a device, and no file system is made or mounted.
     pub block: bool,
@@ -96,23 +96,23 @@ pub struct NodeVolume {
     pub file_system: String,
     /// `spec.mountOptions`.
     pub mount_options: Vec<String>,
-    /// The first of `spec.accessModes`, unless its claim is only for reading.
+    /// The first of `spec.accessModes`, unless the PVC is read-only.
     pub access: AccessMode,
-    /// The source says `readOnly`: no pod may write.
+    /// The source sets `readOnly`, so no pod may write.
     pub read_only: bool,
-    /// `spec.capacity.storage`; 0 for a volume that a pod names directly.
+    /// `spec.capacity.storage`, or 0 for an inline volume.
     pub capacity_bytes: u64,
     /// `spec.csi.volumeAttributes`.
     pub attributes: BTreeMap<String, String>,
-    /// What attaching it has yielded: `status.attachmentMetadata` of its VolumeAttachment.
+    /// The publish context: `status.attachmentMetadata` of the VolumeAttachment.
     pub attachment: BTreeMap<String, String>,
-    /// The Secret that the volume names for the call at hand.
+    /// Data of the Secret that the volume references for this call.
     pub secrets: BTreeMap<String, String>,
     /// The `fsGroup` of the pod for which the call is made.
     pub group: Option<u32>,
 }
 
-/// Who may use a volume at once.
+/// A volume's access mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AccessMode {
     /// `ReadWriteOnce`: the pods of one node.
@@ -126,47 +126,42 @@ pub enum AccessMode {
     ManyWrite,
 }
 
-/// A volume as one pod is to see it.
+/// Parameters for publishing a volume to one pod.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct PublishRequest {
-    /// The folder, or for a block volume the device, that the driver makes.
+    /// The directory, or device for a block volume, that the driver creates.
     pub target: PathBuf,
     /// This pod may not write.
     pub read_only: bool,
-    /// What the driver's CSIDriver wants to be told of the pod.
+    /// The pod information that the CSIDriver object requests.
     pub context: BTreeMap<String, String>,
 }
 
-/// How full a volume is.
+/// Space and inode usage of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VolumeUsage {
-    /// Its bytes.
     pub bytes: UsageAmounts,
-    /// Its files; all 0 if they are not counted.
+    /// All zero if inodes are not counted.
     pub inodes: UsageAmounts,
 }
 
-/// So much of something.
+/// Usage in bytes or inodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UsageAmounts {
-    /// There is in all.
     pub total: u64,
-    /// Is taken.
     pub used: u64,
-    /// Can still be had.
     pub available: u64,
 }
 
-/// Why a driver could not do something. It is tried again; the text goes into the pod's Events and status.
+/// A failed driver call. The call is retried, and the message appears in the pod's Events and status.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct DriverError(
-    /// For people.
     pub String,
 );
 
 impl DriverError {
-    /// For `map_err`: the system refused to do this to that.
+    /// Returns a `map_err` adapter for an I/O error from `action` on `path`.
     pub fn of<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(E) -> Self {
         move |cause| Self(format!("cannot {action} {}: {}", path.display(), cause.into()))
     }

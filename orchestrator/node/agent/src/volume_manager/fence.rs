@@ -1,4 +1,4 @@
-//! Taking a volume from its pods at once, because another node may have it. None of this asks the API or waits for a pod.
+//! Volume fencing: immediately takes a volume away from its pods because another node may own it. Never calls the API or waits for a pod.
 
 use super::VolumeManager;
 use super::bind_mount::unmount_all;
@@ -6,8 +6,8 @@ use super::driver::DriverError;
 use super::record::{MountProgress, VolumeId};
 
 impl VolumeManager {
-    /// Calls `end` with the uid of each pod that has the volume, and then takes it from them: a container that starts later must ask
-    /// for it anew, and never finds an empty folder in its place. Blocks.
+    /// Calls `end` with the UID of each pod that uses the volume, then releases it from them. A container that starts later must request
+    /// the volume again, and never sees an empty directory instead. Blocks.
     pub(crate) fn fence(
         &self,
         (driver, handle): (&str, &str),
@@ -16,7 +16,7 @@ impl VolumeManager {
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
         let recorded = || self.records.scan().into_iter().map(|it| it.0).find(|it| it.id == id);
         let known = self.table().volumes.get(&id).map(|it| it.standing.record.clone());
-        // Until the node has heard of its pods, which one that is cut off never does, only the disk knows.
+        // Only the on-disk record exists until the first pod list arrives, which never happens on a partitioned node.
         let Some(record) = known.or_else(recorded) else { return Ok(()) };
         record.users.keys().try_for_each(|uid| end(uid))?;
         let mut table = self.table();

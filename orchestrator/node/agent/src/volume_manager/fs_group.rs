@@ -1,7 +1,7 @@
-//! `fsGroup`: the files of a volume are given to a pod's group, which may then read and write them.
+//! `fsGroup` ownership: makes a volume's files readable and writable by a pod's group.
 //!
-//! What lies in a volume is the work of containers, and those of another pod may be at it meanwhile. So each file is opened once,
-//! without following a link or entering a mount, and changed by its descriptor.
+//! Volume content is untrusted, and another pod may modify it concurrently. Each file is opened once, without following symlinks or
+//! crossing mounts, and is changed through its descriptor.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -15,15 +15,15 @@ use rustix::io::Errno;
 
 use super::driver::DriverError;
 
-/// How deep the walk goes. Each level holds a descriptor.
+/// Maximum walk depth. Each level holds a descriptor.
 const DEPTH_MAX: usize = 256;
 
 /// Owner and group may read and write.
 const FILE_BITS: u32 = 0o660;
-/// And enter; what is made there belongs to the group.
+/// Directories also get search permission and setgid, so that new files inherit the group.
 const FOLDER_BITS: u32 = 0o2770;
 
-/// Gives a volume to a group. With `trusts_root`, one whose top is right is taken to be right throughout: the top is changed last.
+/// Applies a group to a volume. With `OnRootMismatch`, a matching root skips the walk, which is safe because the root is changed last.
 pub(super) fn give(volume: &Path, group: u32, trusts_root: bool) -> Result<(), DriverError> {
     let given = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|top| {
         if trusts_root && missing(&fstat(&top)?, group).is_none() {
@@ -33,7 +33,7 @@ pub(super) fn give(volume: &Path, group: u32, trusts_root: bool) -> Result<(), D
         change(&top, group)
     });
     given.map_err(|error| match error {
-        Errno::MFILE => DriverError(format!("fsGroup: folders are nested deeper than {DEPTH_MAX}")),
+        Errno::MFILE => DriverError(format!("fsGroup: directories are nested deeper than {DEPTH_MAX}")),
         error => DriverError::of("apply fsGroup to", volume)(error),
     })
 }
@@ -55,7 +55,7 @@ fn give_below(top: &OwnedFd, group: u32) -> Result<(), Errno> {
     Ok(())
 }
 
-/// What has a name in a folder, unless it is gone or a mount.
+/// Opens a directory entry. Returns `None` if it was deleted or is a mount point.
 fn find(folder: impl AsFd, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
     if name == c"." || name == c".." {
         return Ok(None);
@@ -67,7 +67,7 @@ fn find(folder: impl AsFd, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
     }
 }
 
-/// What is in it, if it is a folder.
+/// Lists the file if it is a directory.
 fn list(file: &OwnedFd) -> Result<Option<Dir>, Errno> {
     match openat(file, c".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
         Err(Errno::NOTDIR | Errno::NOENT) => Ok(None),
@@ -75,11 +75,11 @@ fn list(file: &OwnedFd) -> Result<Option<Dir>, Errno> {
     }
 }
 
-/// The mode that a file is to get, unless it is as it should be.
+/// The mode to set, or `None` if the file needs no change.
 fn missing(stat: &Stat, group: u32) -> Option<u32> {
     let bits = match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory => FOLDER_BITS,
-        // Its mode means nothing, and changing it would follow it.
+        // A symlink's mode is ignored, and chmod would follow the link.
         FileType::Symlink => return None,
         _ => FILE_BITS,
     };
@@ -89,7 +89,7 @@ fn missing(stat: &Stat, group: u32) -> Option<u32> {
 fn change(file: &OwnedFd, group: u32) -> Result<(), Errno> {
     let Some(mode) = missing(&fstat(file)?, group) else { return Ok(()) };
     chownat(file, c"", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
-    // A descriptor that only names a file takes no fchmod.
+    // fchmod does not work on an `O_PATH` descriptor.
     chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(mode))
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::give;
 
     #[test]
-    fn all_in_a_volume_is_given_and_nothing_that_a_link_leads_to() {
+    fn fs_group_applies_recursively_without_following_symlinks() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = |name: &str| dir.path().join(name);
         fs::create_dir_all(path("volume/deep")).expect("folders");

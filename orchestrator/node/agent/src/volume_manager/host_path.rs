@@ -1,6 +1,6 @@
-//! PersistentVolumes that are a path of the machine: the sources `hostPath` and `local`.
+//! Driver for `hostPath` and `local` PersistentVolumes.
 //!
-//! A folder, or the device of a block volume, is bound as it is. A device that is to be a file system is mounted, and must have one.
+//! A directory, or the device of a block volume, is bind-mounted. A device in Filesystem mode is mounted and must already be formatted.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::bind_mount::{MountOptions, bind_mount, is_mount_point};
 use super::driver::{DriverError, NodeVolume, PublishRequest, VolumeDriver, VolumeLocation};
 use crate::volumes::host_path;
 
-/// Its name in records. No driver of others can have it: theirs have no `~`.
+/// The driver name in records. It cannot collide with CSI driver names, which contain no `~`.
 pub(super) const DRIVER: &str = "kubernetes.io~path";
 
 pub(super) struct PathDriver;
@@ -19,13 +19,13 @@ pub(super) struct PathDriver;
 impl VolumeDriver for PathDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         let (path, staging) = (path_of(volume), &volume.place.staging);
-        // Only a hostPath has a type, if an empty one.
+        // Only `hostPath` volumes have a type, which may be empty.
         if let Some(kind) = volume.attributes.get("type") {
             host_path::provide(path, kind).map_err(|error| DriverError(error.to_string()))?;
         }
         let found = path.metadata().map_err(DriverError::of("find", path))?.file_type();
         if volume.block && !found.is_block_device() {
-            return Err(DriverError(format!("{} is no block device", path.display())));
+            return Err(DriverError(format!("{} is not a block device", path.display())));
         }
         if volume.block || !found.is_block_device() || is_mount_point(staging)? {
             return Ok(());
@@ -35,7 +35,7 @@ impl VolumeDriver for PathDriver {
         mount(path, staging, kind, flags, data.as_c_str()).map_err(|error| {
             let path = path.display();
             DriverError(format!(
-                "cannot mount {path} as {kind}, and it is not formatted here: {error}"
+                "cannot mount {path} as {kind} (the device must already be formatted): {error}"
             ))
         })
     }
@@ -47,7 +47,7 @@ impl VolumeDriver for PathDriver {
     }
 
     fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
-        // Its capacity is what an administrator says.
+        // The capacity is only declared by an administrator, so there is nothing to expand.
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The task of one volume: carries out the steps that its [`VolumeState`] gives, one after the other, until nothing is left of it.
+//! Per-volume reconciler. Executes the steps from the volume's [`VolumeState`] sequentially until the volume is torn down.
 
 mod maintenance;
 mod mount;
@@ -19,11 +19,10 @@ use super::state::{BlockReason, NextAction, Outcome, Step, VolumeState};
 use super::storage_api::{self, StorageError};
 use super::{Entry, VolumeManager};
 
-/// See the module.
 pub(super) struct VolumeReconciler {
     claims: Arc<VolumeManager>,
     id: VolumeId,
-    /// The record as this task has last written it.
+    /// The last record that this task wrote to disk.
     written: Option<Record>,
 }
 
@@ -59,7 +58,7 @@ impl VolumeReconciler {
             };
             let outcome = self.carry_out(&step).await;
             if let Err(obstacle) = &outcome {
-                tracing::info!(volume = self.id.handle, ?step, ?obstacle, "a volume has to wait");
+                tracing::info!(volume = self.id.handle, ?step, ?obstacle, "volume operation is blocked; will retry");
             }
             if step == Step::Close && outcome.is_ok() && self.retire() {
                 return;
@@ -121,7 +120,7 @@ impl VolumeReconciler {
         self.apart(move || records.delete(&record.id)).await
     }
 
-    /// Forgets the volume, unless a pod has come while it was closed.
+    /// Removes the volume's entry, unless a pod requested the volume during teardown.
     fn retire(&self) -> bool {
         let mut table = self.claims.table();
         let is_deserted = table.volumes.get(&self.id).is_none_or(|it| it.standing.is_deserted());
@@ -137,18 +136,18 @@ impl VolumeReconciler {
         Ok(self.claims.driver(name).ok_or_else(why)?)
     }
 
-    /// An object of the node's view. When it changes, the volume is looked at again.
+    /// Reads an object from the node's cache, and reconciles again when it changes.
     fn get(&self, key: &ObjectKey) -> Option<Value> {
         self.follow(key);
         self.claims.env.storage.view(key)
     }
 
-    /// To be called before the object is read, so that no change falls between the two.
+    /// Subscribes to an object. Call before reading it, so that no change is missed.
     fn follow(&self, key: &ObjectKey) {
         self.entry(|entry| entry.looked_at.insert(key.clone()));
     }
 
-    /// Changes the record, and returns when it is on disk.
+    /// Updates the record and waits until it is on disk.
     async fn note(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), BlockReason> {
         self.standing(|it| change(&mut it.record));
         let record = self.record();
@@ -161,7 +160,7 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// Changes what is done. No pod starts on it before a restart of this program would know.
+    /// Updates the mount progress. It is written first, so that no pod starts on state that a process restart would lose.
     async fn note_done(&self, change: impl FnOnce(&mut MountProgress)) -> Result<(), BlockReason> {
         let mut done = self.standing(|it| it.done.clone());
         change(&mut done);
@@ -171,14 +170,14 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// Does what may block for ever on a thread that nobody else needs.
+    /// Runs work that may block indefinitely on a dedicated thread.
     async fn apart(
         &self,
         work: impl FnOnce() -> Result<(), DriverError> + Send + 'static,
     ) -> Result<(), BlockReason> {
         let (tell, told) = oneshot::channel();
         self.claims.on_thread(move || drop(tell.send(work())))?;
-        Ok(told.await.map_err(|_| "the driver has crashed".to_owned())??)
+        Ok(told.await.map_err(|_| "the volume driver panicked".to_owned())??)
     }
 
     fn record(&self) -> Record {
@@ -195,7 +194,7 @@ impl VolumeReconciler {
 }
 
 impl VolumeManager {
-    /// Starts a thread for a call of a driver. Nobody joins it.
+    /// Spawns a detached thread for a driver call.
     pub(super) fn on_thread(
         &self,
         work: impl FnOnce() + Send + 'static,
@@ -224,7 +223,7 @@ fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
         removed => removed.map_err(DriverError::of("remove", place))?,
     }
     let plugins = root.join("plugins");
-    // Of what is not a pod's only the nearest: those above are shared with volumes that are being made.
+    // Outside pod directories, remove only the parent: higher levels are shared with volumes being set up.
     let levels = if place.starts_with(plugins) { 1 } else { 4 };
     for folder in place.ancestors().skip(1).take(levels) {
         let _holds_more = fs::remove_dir(folder);

@@ -1,9 +1,9 @@
-//! What a volume holds of this node, in two files that have its name.
+//! Persistent volume manager state, in two files per volume.
 //!
-//! A [`Record`] is on disk before what it says is so, and outlives the boot: it is what must be undone. [`MountProgress`] is in memory, is written
-//! afterwards, and ends with the boot as mounts do: it is what need not be done again.
+//! A [`Record`] is written to disk before each operation and survives reboots: it lists what must be undone. [`MountProgress`] is written
+//! to tmpfs afterwards and, like mounts, is lost on reboot: it lists what need not be repeated.
 //!
-//! The encoding does not describe itself: a variant of [`VersionedRecord`] is frozen once it has shipped, and a change is a new variant.
+//! The encoding is not self-describing. Never change a released variant of [`VersionedRecord`]; add a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -20,44 +20,44 @@ use crate::config::AgentConfig;
 use crate::disk_usage;
 use crate::sandbox::describe;
 
-/// Which volume. Several PersistentVolumes may mean the same.
+/// The identity of a volume. Several PersistentVolumes may refer to the same volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct VolumeId {
     pub(super) driver: String,
     pub(super) handle: String,
 }
 
-/// What may have been done for a volume.
+/// Write-ahead record of the operations that may have been performed on a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) id: VolumeId,
-    /// Of its PersistentVolume, or in the pod that names it directly.
+    /// The PersistentVolume's name, or the name in the pod for an inline volume.
     pub(super) name: String,
-    /// Under which the Node lists it as in use, if it does.
+    /// The volume's name in the Node's `volumesInUse`, if listed.
     pub(super) listed_as: Option<String>,
-    /// Where it is staged, if it is of those that are.
+    /// The staging path, if this kind of volume is staged.
     pub(super) staging: Option<PathBuf>,
     pub(super) block: bool,
-    /// Its driver has been asked to stage it.
+    /// True once staging has been requested from the driver.
     pub(super) staged: bool,
-    /// By uid, the pods for which it has been asked to publish it.
+    /// The pods for which publishing has been requested, keyed by UID.
     pub(super) users: BTreeMap<String, PodMount>,
 }
 
-/// What one pod has of a volume.
+/// One pod's mount of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PodMount {
     pub(super) target: PathBuf,
     pub(super) read_only: bool,
-    /// The pod's own names for it.
+    /// The volume's names in the pod spec.
     pub(super) names: Vec<String>,
 }
 
-/// What has been done in this boot.
+/// Operations completed since boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MountProgress {
     pub(super) staged: bool,
-    /// Uids.
+    /// Pod UIDs.
     pub(super) published: BTreeSet<String>,
 }
 
@@ -75,7 +75,7 @@ impl Record {
     }
 }
 
-/// SHA-256 in hexadecimal digits: a name for a file, whatever the text is.
+/// Hex SHA-256, which turns any text into a safe file name.
 pub(super) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().fold(String::new(), |mut digits, byte| {
         // Writing to a string does not fail.
@@ -84,7 +84,7 @@ pub(super) fn digest(text: &str) -> String {
     })
 }
 
-/// Where the files are. All of it blocks.
+/// Storage for volume records. All methods block.
 #[derive(Clone)]
 pub(super) struct Records {
     disk: PathBuf,
@@ -99,13 +99,13 @@ impl Records {
         }
     }
 
-    /// Every volume that is on record. A damaged record costs only itself.
+    /// Reads all volume records, skipping corrupt ones.
     pub(super) fn scan(&self) -> Vec<(Record, MountProgress)> {
-        // What has an extension was not written to its end.
+        // Files with an extension are incomplete writes.
         let whole = disk_usage::entries(&self.disk).filter(|(_, path)| path.extension().is_none());
         let read = |(name, path): (String, PathBuf)| {
             let stored = record::read(&path).inspect_err(|error| {
-                tracing::error!(%error, "the record of a volume cannot be used");
+                tracing::error!(%error, "cannot read a volume record");
             });
             let VersionedRecord::V1(known) = stored.ok()??;
             Some((known, record::read(&self.memory.join(name)).ok().flatten().unwrap_or_default()))
@@ -125,7 +125,7 @@ impl Records {
         write(&self.memory, &file_name(id), done)
     }
 
-    /// Nothing is left of the volume.
+    /// Deletes the records of a volume that has been torn down.
     pub(super) fn delete(&self, id: &VolumeId) -> Result<(), DriverError> {
         for file in [&self.memory, &self.disk].map(|folder| folder.join(file_name(id))) {
             match fs::remove_file(&file) {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_form_of_the_record_is_read_for_ever_and_a_damaged_one_costs_only_itself() {
+    fn v1_volume_record_stays_readable_and_corrupt_one_is_skipped() {
         // Frozen: these bytes were written by the first version and must decode in every later one.
         let bytes =
             b"\x01\x00\x00\x01d\x01h\x02pv\x01\x01n\x01\x02/s\x00\x01\x01\x01u\x02/t\x01\x01\x01v";

@@ -1,6 +1,6 @@
-//! From a volume in a pod's spec to what a driver is told of it. Pure: objects are handed in.
+//! Resolution of a pod volume to driver parameters. Pure: the caller supplies the API objects.
 //!
-//! Paths are kubelet's: drivers are given its folders by their manifests, and some take the paths apart.
+//! Paths match the kubelet's, because driver manifests mount its directories and some drivers parse the paths.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use super::host_path;
 use super::record::{PodMount, Record, VolumeId, digest};
 use crate::interface::PodRef;
 
-/// Below kubelet's folder: what is not a pod's.
+/// The CSI directory outside pod directories, relative to the kubelet root.
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
 
-/// A pod, as far as its volumes have to know it.
+/// The pod fields that volume setup needs.
 #[derive(Clone, Default)]
 pub(super) struct PodContext {
     pub(super) pod: PodRef,
@@ -31,12 +31,12 @@ pub(super) struct PodContext {
     pub(super) group: Option<u32>,
     /// `fsGroupChangePolicy: OnRootMismatch`.
     pub(super) trusts_root: bool,
-    /// Entries of its `spec.volumes`.
+    /// Entries of the pod's `spec.volumes`.
     pub(super) volumes: Vec<Value>,
 }
 
 impl PodContext {
-    /// With all its volumes that are not its own.
+    /// Builds the context with all of the pod's volumes that the volume manager handles.
     pub(super) fn of(pod: &Pod) -> Self {
         let Some(spec) = &pod.spec else { return Self::default() };
         let context = spec.security_context.as_ref();
@@ -62,21 +62,21 @@ pub(super) fn is_read_only(volume: &Value) -> bool {
     ["persistentVolumeClaim", "csi", "nfs"].iter().any(|source| volume[source]["readOnly"] == true)
 }
 
-/// The entries of a map of texts.
+/// Converts a JSON object to a string map.
 pub(super) fn texts(map: &Value) -> BTreeMap<String, String> {
     let entries = map.as_object().into_iter().flatten();
     entries.filter_map(|(key, text)| Some((key.clone(), text.as_str()?.to_owned()))).collect()
 }
 
-/// What stands behind a volume of a pod.
+/// The resolved source of a pod volume.
 pub(super) struct Source {
     pub(super) id: VolumeId,
-    /// Its PersistentVolume. For one that the pod names directly, what that would say.
+    /// The PersistentVolume, synthesized for an inline volume.
     pub(super) volume: Value,
     pub(super) claim: Option<Value>,
 }
 
-/// Finds it, or says why there is none.
+/// Resolves a pod volume to its source.
 pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Source, String> {
     let Some(name) = storage::claim_name(&pod.name, volume) else {
         return Source::of(direct(pod, volume), None);
@@ -84,14 +84,14 @@ pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Sour
     let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, &pod.namespace, &name);
     let claim = get(&key).ok_or_else(|| format!("persistentvolumeclaim \"{name}\" not found"))?;
     if volume["ephemeral"].is_object() && !storage::is_owned_by(&claim, &pod.uid) {
-        return Err(format!("persistentvolumeclaim \"{name}\" was not made for this pod"));
+        return Err(format!("persistentvolumeclaim \"{name}\" was not created for this pod"));
     }
     let bound = pvcs::volume_of(&claim, get);
     let bound = bound.ok_or_else(|| format!("persistentvolumeclaim \"{name}\" is not bound"))?;
     Source::of(bound, Some(claim))
 }
 
-/// A volume that a pod names directly, as a PersistentVolume. It is that pod's alone.
+/// Converts an inline volume to a PersistentVolume that is private to the pod.
 fn direct(pod: &PodRef, volume: &Value) -> Value {
     let name = name_of(volume);
     let handle = format!("csi-{}", digest(&format!("{}{name}", pod.uid)));
@@ -121,20 +121,20 @@ impl Source {
         Ok(Self { id, volume, claim })
     }
 
-    /// Whether it names its driver itself.
+    /// Whether the volume has a `csi` source.
     pub(super) fn is_csi(&self) -> bool {
         self.volume["spec"]["csi"].is_object()
     }
 
-    /// Whether it is a CSI driver's volume that lives and ends with its pod.
+    /// Whether this is a CSI ephemeral inline volume.
     pub(super) fn is_inline(&self) -> bool {
         self.is_csi() && self.claim.is_none()
     }
 
-    /// Its record while nothing has been done.
+    /// The volume's initial record.
     pub(super) fn record(&self, root: &Path) -> Record {
         let VolumeId { driver, handle } = &self.id;
-        // The API lets no slash into a driver's name.
+        // API validation rejects slashes in driver names.
         let staging = root.join(PLUGIN).join(driver).join(digest(handle)).join("globalmount");
         Record {
             id: self.id.clone(),
@@ -146,10 +146,10 @@ impl Source {
         }
     }
 
-    /// What a pod is to have of it.
+    /// Builds a pod's mount of the volume.
     pub(super) fn user(&self, asker: &PodContext, root: &Path) -> PodMount {
         let (name, uid) = (object::name(&self.volume), &asker.pod.uid);
-        // A pod's volume may have the name of a PersistentVolume, but no capital.
+        // An inline volume may share a PersistentVolume's name. Names are lowercase, so the prefix prevents collisions.
         let folder = if self.claim.is_some() { name.to_owned() } else { format!("Inline-{name}") };
         let target: PathBuf = match storage::is_block(&self.volume) {
             true => [PLUGIN, "volumeDevices/publish", &folder, uid].iter().collect(),
@@ -162,7 +162,7 @@ impl Source {
         }
     }
 
-    /// As its driver is told of it, but for its attachment and Secrets.
+    /// Describes the volume for its driver, without attachment metadata and Secrets.
     pub(super) fn describe(&self, record: &Record, asker: &PodContext) -> NodeVolume {
         let spec = &self.volume["spec"];
         let (nfs, text) = (&spec["nfs"], |it: &Value| it.as_str().map(str::to_owned));
@@ -190,7 +190,7 @@ impl Source {
         }
     }
 
-    /// Whether no pod may write: its source says so, or its claim is only for reading, and is given to many nodes for that.
+    /// Whether no pod may write: the source is read-only, or the PVC is `ReadOnlyMany` and may be attached to many nodes.
     fn is_read_only(&self) -> bool {
         is_read_only(&self.volume["spec"]) || self.is_for_readers()
     }
@@ -206,7 +206,7 @@ impl Source {
 
     pub(super) fn access(&self) -> AccessMode {
         match self.volume["spec"]["accessModes"][0].as_str() {
-            // Many nodes have it then. Told that it is one's, a driver would mount it for writing on each.
+            // The volume may be on many nodes. Given a single-node mode, the driver would mount it writable on each.
             _ if self.is_for_readers() => AccessMode::ManyRead,
             Some("ReadWriteOncePod") => AccessMode::OnePod,
             Some("ReadOnlyMany") => AccessMode::ManyRead,
@@ -215,7 +215,7 @@ impl Source {
         }
     }
 
-    /// Whether a Node is among those that its `nodeAffinity` names. Terms that compare numbers are left to the scheduler.
+    /// Whether a Node matches the volume's `nodeAffinity`. Numeric comparisons are left to the scheduler.
     pub(super) fn is_within_reach(&self, node: &Value) -> bool {
         let terms =
             list_at(&self.volume, &["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
@@ -230,8 +230,8 @@ impl Source {
         terms.is_empty() || terms.iter().any(fits)
     }
 
-    /// Whether its driver serves it, by the driver's CSIDriver. Only those drivers are let into a pod's spec that ask for it: what
-    /// they are told there is said by whoever may make a pod.
+    /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can create a pod controls
+    /// their attributes.
     pub(super) fn check_served(&self, rules: &Value) -> Result<(), String> {
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let served = match list_at(rules, &["spec", "volumeLifecycleModes"]) {
@@ -241,11 +241,11 @@ impl Source {
         };
         let driver = &self.id.driver;
         let why =
-            || format!("the CSIDriver {driver} has not \"{mode}\" in its volumeLifecycleModes");
+            || format!("the CSIDriver {driver} does not list \"{mode}\" in its volumeLifecycleModes");
         served.then_some(()).ok_or_else(why)
     }
 
-    /// Whether its files are given to the `fsGroup` of a pod that may write, by the driver's CSIDriver.
+    /// Whether `fsGroup` applies to a writable mount, according to the CSIDriver.
     pub(super) fn takes_group(&self, rules: &Value) -> bool {
         let spec = &self.volume["spec"];
         let has_type = str_at(spec, &["csi", "fsType"]).is_some_and(|it| !it.is_empty());
@@ -267,7 +267,7 @@ mod tests {
         PodRef { namespace: "ns".to_owned(), name: "db".to_owned(), uid: "u".to_owned() }
     }
 
-    /// With the claim `db-data`, which the pod of this uid controls, and its volume.
+    /// Resolves a volume given the PVC `db-data`, controlled by the pod with UID `owner`, and its PV.
     fn found(volume: &Value, owner: &str, spec: Value) -> Result<Source, String> {
         let owners = json!([{"uid": owner, "controller": true}]);
         let claim = json!({"metadata": {"uid": "c", "ownerReferences": owners}, "spec": {"volumeName": "pv"}});
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_gets_no_volume_that_is_anothers() {
+    fn pod_cannot_use_a_volume_with_another_owner() {
         let refused = |volume: Value, owner, holder| {
             found(&volume, owner, json!({"claimRef": {"uid": holder}, "nfs": {}})).err()
         };
@@ -295,7 +295,7 @@ mod tests {
             ("not found", refused(named("none"), "u", "c")),
             ("is not bound", refused(named("db-data"), "u", "other")),
             (
-                "not made for this pod",
+                "not created for this pod",
                 refused(json!({"name": "data", "ephemeral": {}}), "other", "c"),
             ),
         ] {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_in_a_pods_spec_has_its_secret_from_there_and_needs_a_driver_that_wants_it() {
+    fn inline_volume_uses_pod_namespace_secret_and_needs_opt_in() {
         let secret = json!({"name": "key", "namespace": "kube-system"});
         let volume = json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": secret}});
         let source = found(&volume, "", Value::Null).expect("a volume");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_within_reach_of_the_nodes_that_one_of_its_terms_names() {
+    fn node_affinity_matches_if_any_term_matches() {
         let is = |key, value| json!([{"key": key, "operator": "In", "values": [value]}]);
         let terms = json!([{"matchExpressions": is("rack", "a")}, {"matchFields": is("metadata.name", "n2")}]);
         let source = claimed(
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_given_to_a_group_where_the_driver_or_the_volume_says_so() {
+    fn fs_group_depends_on_driver_policy_and_volume() {
         let csi = |file_system, mode| json!({"accessModes": [mode], "csi": {"driver": "d", "volumeHandle": "h", "fsType": file_system}});
         for (spec, policy, given) in [
             (csi("ext4", "ReadWriteOnce"), "ReadWriteOnceWithFSType", true),

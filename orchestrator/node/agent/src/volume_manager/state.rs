@@ -1,6 +1,6 @@
-//! How one volume stands on this node, and what is to be done about it next. Pure: time is handed in.
+//! Per-volume state machine (compare the kubelet's desired and actual state of world). Pure: the caller supplies the time.
 //!
-//! What is to be done follows from who wants the volume and what is on record. Only when it is tried again is remembered.
+//! Steps are derived from the requesting pods and the record. Only their retry times are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,39 +12,39 @@ use tokio::time::Instant;
 use super::record::{MountProgress, Record};
 use super::source::PodContext;
 
-/// When what has failed is tried again, unless there is news before: soon, as a driver may be starting, then ever less often.
+/// Initial and maximum retry backoff. Starts short because a driver may be starting. Object changes trigger an immediate retry.
 const AGAIN_FIRST: Duration = Duration::from_millis(500);
 const AGAIN_LONGEST: Duration = Duration::from_secs(30);
 
-/// Something to be done for a volume, mostly for the pod of a uid. Of those that are due the first goes first, so that a pod that
-/// leaves makes room for one that comes.
+/// A volume operation, usually for the pod with a given UID. Due steps run in variant order, so that a terminating pod frees the volume for
+/// a new one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
-    /// Take it from the pod.
+    /// Unpublish the volume from the pod.
     Unpublish(String),
-    /// Nobody has or wants it: unstage it, and say so.
+    /// Unstage the unused volume and remove it from `volumesInUse`.
     Close,
-    /// Open it unless it is open, and show it to the pod.
+    /// Stage the volume if needed and publish it to the pod.
     Publish(String),
-    /// See to what has changed while the pod has it.
+    /// Handle changes while the pod has the volume mounted.
     Tend(String),
 }
 
-/// Why a step is not done, in words for the pod's Events. Later ones tell more.
+/// The reason why a step is incomplete, with a message for pod Events. Later variants take precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BlockReason {
-    /// It is under way.
+    /// The step is in progress.
     Unanswered(String),
-    /// The node may not open the volume yet.
+    /// The volume is not attached to the node yet.
     Unattached(String),
     /// Attaching has failed.
     AttachFailed(String),
-    /// Anything else has.
+    /// Any other failure.
     Failed(String),
 }
 
 impl BlockReason {
-    /// Whether something has gone wrong, and is not just taking its time.
+    /// Whether the step failed, as opposed to being pending.
     pub(super) fn is_failure(&self) -> bool {
         matches!(self, Self::AttachFailed(_) | Self::Failed(_))
     }
@@ -57,7 +57,7 @@ impl BlockReason {
         words
     }
 
-    /// The same with the operation and the volume before it, as kubelet says them.
+    /// Prefixes the message with the operation and volume, in the kubelet's format.
     pub(super) fn during(self, operation: &str, volume: &str) -> Self {
         let of = |operation, words| format!("{operation} failed for volume \"{volume}\" : {words}");
         match self {
@@ -75,33 +75,33 @@ impl From<String> for BlockReason {
     }
 }
 
-/// What the keeper does next.
+/// The reconciler's next action.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NextAction {
     Do(Step),
-    /// Nothing, until then or until it is woken.
+    /// Sleep until the given time or until woken.
     Rest(Option<Instant>),
 }
 
-/// What came of a step: after how long it is due again, if it is.
+/// The result of a step, with the delay after which to repeat it, if any.
 pub(super) type Outcome = Result<Option<Duration>, BlockReason>;
 
-/// See the module.
+/// Desired and actual state of one volume on this node.
 pub(super) struct VolumeState {
     pub(super) record: Record,
     pub(super) done: MountProgress,
-    /// By uid.
+    /// The requesting pods, keyed by UID.
     pub(super) wanted: BTreeMap<String, Arc<PodContext>>,
-    /// Pods on record that want it no more. One that is neither here nor there has not spoken since this program started.
+    /// Recorded pods that have released the volume. A pod in neither set has made no request since this process started.
     leaving: BTreeSet<String>,
     appointments: BTreeMap<Step, ScheduledRetry>,
-    /// There was news since the step that is under way began.
+    /// True if a dependency changed during the current step.
     outdated: bool,
 }
 
 struct ScheduledRetry {
     at: Instant,
-    /// What came of the last attempt, and how long was waited after it.
+    /// The last attempt's error and the backoff that followed it.
     setback: Option<(BlockReason, Duration)>,
 }
 
@@ -111,7 +111,7 @@ impl VolumeState {
         Self { record, done, wanted, leaving, appointments, outdated: false }
     }
 
-    /// A pod wants the volume, or still does.
+    /// Registers a pod's request for the volume. Idempotent.
     pub(super) fn want(&mut self, asker: PodContext, now: Instant) {
         let uid = asker.pod.uid.clone();
         self.leaving.remove(&uid);
@@ -120,7 +120,7 @@ impl VolumeState {
         }
     }
 
-    /// A pod wants it no more, if it ever did.
+    /// Withdraws a pod's request, if any.
     pub(super) fn release(&mut self, uid: &str) {
         self.wanted.remove(uid);
         if self.record.users.contains_key(uid) {
@@ -128,7 +128,7 @@ impl VolumeState {
         }
     }
 
-    /// Something has changed that the steps depend on.
+    /// Handles a change to an object that the steps depend on.
     pub(super) fn notice(&mut self, now: Instant) {
         self.outdated = true;
         for uid in self.wanted.keys() {
@@ -138,12 +138,12 @@ impl VolumeState {
         self.appointments.values_mut().for_each(|it| it.at = it.at.min(now));
     }
 
-    /// Whether nobody has the volume or wants it.
+    /// Whether no pod uses or requests the volume.
     pub(super) fn is_deserted(&self) -> bool {
         self.wanted.is_empty() && self.record.users.is_empty()
     }
 
-    /// What is to be done now. A step that it gives is to be [`Self::finish`]ed.
+    /// Returns the next action. A returned step must be completed with [`Self::finish`].
     pub(super) fn next(&mut self, now: Instant) -> NextAction {
         let steps = self.steps();
         let at = |step: &Step| self.appointments.get(step).map_or(now, |it| it.at);
@@ -154,7 +154,7 @@ impl VolumeState {
         NextAction::Do(step.clone())
     }
 
-    /// Takes what came of a step.
+    /// Records the result of a step.
     pub(super) fn finish(&mut self, step: Step, outcome: Outcome, now: Instant) {
         let before = self.appointments.remove(&step).and_then(|it| it.setback);
         let (wait, setback) = match outcome {
@@ -179,11 +179,11 @@ impl VolumeState {
         });
     }
 
-    /// Why a step that is needed is not done; nothing if it is not needed.
+    /// The reason why a required step is incomplete. `None` if the step is not required.
     pub(super) fn obstacle(&self, step: &Step) -> Option<BlockReason> {
         self.steps().contains(step).then(|| {
             let setback = self.appointments.get(step).and_then(|it| it.setback.clone());
-            let silence = format!("{} has not answered yet", self.record.id.driver);
+            let silence = format!("driver {} has not responded yet", self.record.id.driver);
             let obstacle =
                 setback.map_or(BlockReason::Unanswered(silence), |(obstacle, _)| obstacle);
             let operation = match step {
@@ -194,7 +194,7 @@ impl VolumeState {
         })
     }
 
-    /// All that is to be done, now or later.
+    /// All outstanding steps, whether or not they are due.
     fn steps(&self) -> BTreeSet<Step> {
         let leaving = self.leaving.iter().filter(|uid| self.record.users.contains_key(*uid));
         let mut steps: BTreeSet<Step> = leaving.cloned().map(Step::Unpublish).collect();
@@ -224,7 +224,7 @@ mod tests {
         }
     }
 
-    /// As it is found after a restart of this program, while the pod `a` has it.
+    /// The state recovered after a process restart while pod `a` has the volume.
     fn found() -> VolumeState {
         let users = BTreeMap::from([("a".to_owned(), PodMount::default())]);
         let done = MountProgress { staged: true, published: BTreeSet::from(["a".to_owned()]) };
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_record_keeps_its_volume_until_it_has_spoken() {
+    fn recovered_pod_keeps_its_volume_until_released() {
         let (mut standing, now) = (found(), Instant::now());
         assert_eq!(standing.next(now), NextAction::Rest(None));
         standing.want(asker("a"), now);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_leaves_goes_first_and_one_that_fails_keeps_no_other_waiting() {
+    fn unpublish_runs_first_and_failure_does_not_block_other_pods() {
         let (mut standing, now) = (found(), Instant::now());
         standing.want(asker("b"), now);
         standing.release("a");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_repeated_ever_later_and_at_once_after_news() {
+    fn failed_step_backs_off_and_retries_immediately_on_change() {
         let mut standing = VolumeState::new(Record::default(), MountProgress::default());
         let (step, mut now) = (Step::Publish("a".into()), Instant::now());
         standing.want(asker("a"), now);

@@ -1,4 +1,4 @@
-//! What a node tells the cluster about volumes: which it has in use, that one has grown, and which drivers it has.
+//! API writes of the volume manager: `volumesInUse`, PVC status after expansion, and CSINode.
 
 use std::collections::BTreeMap;
 
@@ -10,49 +10,49 @@ use thiserror::Error;
 
 use crate::interface::BoxFuture;
 
-/// On a Node: what each driver calls it, as JSON.
+/// Node annotation with each CSI driver's node ID, as JSON.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// Conditions of a claim that end when its volume has grown on the node.
+/// PVC conditions that are removed after node expansion.
 const GROWING: [&str; 3] = ["Resizing", "FileSystemResizePending", "NodeResizeError"];
 
-/// How often a change is made anew to an object that somebody else has changed meanwhile.
+/// Maximum update attempts on conflict.
 const ATTEMPTS: usize = 8;
 
-/// The objects of storage, as the agent reads and writes them.
+/// The agent's access to storage-related API objects.
 pub trait StorageApi: Send + Sync + 'static {
-    /// An object as this node's view of the API has it now. Must not block for long.
+    /// Reads an object from the node's cache. Must not block for long.
     fn view(&self, key: &ObjectKey) -> Option<Value>;
 
-    /// An object as it is, with its `resourceVersion`.
+    /// Reads the current object, with its `resourceVersion`.
     fn read<'a>(&'a self, key: &'a ObjectKey)
     -> BoxFuture<'a, Result<Option<Value>, StorageError>>;
 
-    /// Makes one call.
+    /// Performs one API write.
     fn write(&self, step: Step) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 
-/// Why the API did not do it.
+/// A failed API request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum StorageError {
-    /// Somebody else was first.
-    #[error("the object changes too often")]
+    /// The object was modified concurrently.
+    #[error("the update conflicted with concurrent changes to the object")]
     Conflict,
-    /// To be tried again later.
-    #[error("the API cannot be reached: {0}")]
+    /// A transient failure that should be retried.
+    #[error("the API server is unreachable: {0}")]
     Unavailable(String),
     /// Trying again will not help.
     #[error("{0}")]
     Refused(String),
 }
 
-/// What a driver says of this node.
+/// A driver's `NodeGetInfo` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NodeInfo {
     pub(super) id: String,
     /// 0 is no limit.
     pub(super) volumes_max: u64,
-    /// Labels.
+    /// Topology labels.
     pub(super) topology: BTreeMap<String, String>,
 }
 
@@ -69,12 +69,12 @@ pub(super) fn is_in_use(node: &Value, volume: &str) -> bool {
     list_at(node, &["status", "volumesInUse"]).iter().any(|it| it == volume)
 }
 
-/// Whether a Node may open a volume.
+/// Whether a Node lists a volume as attached.
 pub(super) fn is_attached(node: &Value, volume: &str) -> bool {
     list_at(node, &["status", "volumesAttached"]).iter().any(|it| it["name"] == volume)
 }
 
-/// Lists a volume as in use, or no longer. Returns the Node as it was when that had been done.
+/// Adds a volume to `volumesInUse` or removes it. Returns the updated Node.
 pub(super) async fn set_in_use(
     api: &dyn StorageApi,
     node: &str,
@@ -93,7 +93,7 @@ pub(super) async fn set_in_use(
     edit(api, &node_key(node), Some("status"), &change).await
 }
 
-/// Whether the node has to grow a volume. A driver's own resizer says so in the claim; of one that is `built_in`, the sizes are enough.
+/// Whether a volume needs node expansion. An external resizer marks the PVC; for a `built_in` driver the sizes are compared.
 pub(super) fn is_to_grow(claim: &Value, volume: &Value, built_in: bool) -> bool {
     let mut conditions = list_at(claim, &["status", "conditions"]).iter();
     let step = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
@@ -104,7 +104,7 @@ pub(super) fn is_to_grow(claim: &Value, volume: &Value, built_in: bool) -> bool 
         || (built_in && size.is_some_and(|it| it.value() < storage::capacity(volume).value()))
 }
 
-/// Says that a claim, as it was read, has the size of its volume now.
+/// Sets the status capacity of the PVC version that was read to the size of its volume.
 pub(super) async fn grown(
     api: &dyn StorageApi,
     mut claim: Value,
@@ -121,7 +121,7 @@ pub(super) async fn grown(
     api.write(Step::Update { key, subresource: Some("status"), object: claim }).await
 }
 
-/// Says in the Node and its CSINode that a driver is there, or that it is not. Labels stay when it goes: volumes may name them.
+/// Adds a driver to the Node and its CSINode, or removes it. Topology labels stay after removal, because volumes may reference them.
 pub(super) async fn set_driver(
     api: &dyn StorageApi,
     node: &str,
@@ -138,7 +138,7 @@ pub(super) async fn set_driver(
             "metadata": {"name": node, "ownerReferences": [owner]}, "spec": {"drivers": wanted.as_slice()}});
         return api.write(Step::Create { resource: key.resource, object }).await;
     }
-    // An entry cannot be changed: it goes, and another comes.
+    // CSINode entries are immutable, so remove the old entry before adding the new one.
     for is_last in [false, true] {
         let change = |listing: &mut Value| {
             let mut all = list_at(listing, &["spec", "drivers"]).to_vec();
@@ -153,7 +153,7 @@ pub(super) async fn set_driver(
     Ok(())
 }
 
-/// A driver in a CSINode.
+/// Builds a driver's CSINode entry.
 fn entry(driver: &str, info: &NodeInfo) -> Value {
     let mut entry = json!({"name": driver, "nodeID": info.id});
     if !info.topology.is_empty() {
@@ -165,12 +165,12 @@ fn entry(driver: &str, info: &NodeInfo) -> Value {
     entry
 }
 
-/// A driver in a Node.
+/// Updates a driver's labels and node ID annotation on a Node.
 fn mark(node: &mut Value, driver: &str, info: Option<&NodeInfo>) -> Result<(), StorageError> {
     for (label, value) in info.iter().flat_map(|info| &info.topology) {
         if let Some(other) = object::label(node, label).filter(|it| it != value) {
             let why =
-                format!("the node's label {label} is {other:?}, and the driver says {value:?}");
+                format!("topology label {label} is {other:?} on the node, but the driver reports {value:?}");
             return Err(StorageError::Refused(why));
         }
         child_mut(object::metadata_mut(node), "labels").insert(label.clone(), json!(value));
@@ -189,7 +189,7 @@ fn mark(node: &mut Value, driver: &str, info: Option<&NodeInfo>) -> Result<(), S
     Ok(())
 }
 
-/// Changes an object as it is, unless that changes nothing. Returns what it was then.
+/// Performs a read-modify-write, skipping no-op updates. Returns the resulting object.
 async fn edit(
     api: &dyn StorageApi,
     key: &ObjectKey,

@@ -1,4 +1,4 @@
-//! How full volumes are. Drivers are asked when somebody wants to know, and one that does not answer is not asked again until it has.
+//! Volume usage statistics. Drivers are queried on demand, with at most one outstanding query per volume.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -9,25 +9,24 @@ use super::driver::VolumeUsage;
 use super::{Entry, VolumeManager, source};
 use crate::interface::PodRef;
 
-/// How long an answer is good: the pages of one scrape share it.
+/// Cache lifetime of a sample, so that the endpoints of one scrape share it.
 const FRESH: Duration = Duration::from_secs(5);
-/// How long drivers are waited for. What comes later is there for the next who asks.
+/// Timeout for driver responses. A late response is cached for the next caller.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How full a volume of a pod is.
+/// Usage of one pod volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodVolumeUsage {
-    /// Whose.
     pub pod: PodRef,
-    /// Its name in the pod's spec.
+    /// The volume's name in the pod spec.
     pub volume: String,
-    /// Its claim, if it has one.
+    /// The PVC name, if any.
     pub claim: Option<String>,
-    /// What its driver has last said.
+    /// The driver's latest report.
     pub usage: VolumeUsage,
 }
 
-/// What is known of one volume.
+/// The cached usage of one volume.
 #[derive(Default)]
 pub(super) struct UsageCache(Mutex<UsageSample>);
 
@@ -40,13 +39,13 @@ struct UsageSample {
 
 impl UsageCache {
     fn reading(&self) -> MutexGuard<'_, UsageSample> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl VolumeManager {
-    /// Of all volumes that pods have. Blocks for [`PATIENCE`] at most.
+    /// Returns the usage of all published volumes. Blocks for at most [`PATIENCE`].
     pub(crate) fn usage(&self) -> Vec<PodVolumeUsage> {
         let (asking, all_ended) = mpsc::channel();
         self.table().volumes.values().for_each(|entry| self.measure(entry, asking.clone()));
@@ -55,7 +54,7 @@ impl VolumeManager {
         self.table().volumes.values().flat_map(readings).collect()
     }
 
-    /// Asks a volume's driver if that is due, and drops `asking` when it has answered.
+    /// Queries a volume's driver if the sample is stale, and drops the sender when it responds.
     fn measure(&self, entry: &Entry, asking: mpsc::Sender<()>) {
         let (record, done) = (&entry.standing.record, &entry.standing.done);
         let user = done.published.iter().find_map(|uid| record.users.get(uid));

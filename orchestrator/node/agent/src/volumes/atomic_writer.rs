@@ -1,8 +1,8 @@
-//! Files from objects, replaced all at once.
+//! Atomic file updates for ConfigMap, Secret and projected volumes (Kubernetes' `AtomicWriter`).
 //!
-//! The files lie in a folder of their own; `..data` is a symbolic link to it, and the names that containers see are
-//! links through `..data`. An update makes a new folder and renames a new link over `..data`: a reader sees all old
-//! files or all new ones. This is the layout of Kubernetes' atomic writer, which programs know and watch.
+//! The files are in a separate directory that the symlink `..data` points to. Containers see symlinks through `..data`. An update fills a
+//! new directory and renames a new link over `..data`, so readers see either all old or all new files. Applications rely on this layout and
+//! watch it.
 //!
 //! The shim adds mount points for nested mounts. Updates keep them, because removing one would detach the mount from the container.
 
@@ -18,7 +18,6 @@ use crate::remove_dir;
 const DATA: &str = "..data";
 const NEW_DATA: &str = "..data_tmp";
 
-/// One file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct File {
     pub(crate) content: Vec<u8>,
@@ -35,7 +34,7 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
         let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
         if !inside || path.starts_with("..") || path.is_empty() {
             return Err(VolumeError::Invalid(format!(
-                "path \"{path}\" is not a file of the volume"
+                "path \"{path}\" is not a valid file path within the volume"
             )));
         }
     }
@@ -79,7 +78,7 @@ fn move_mount_points(old: &Path, new: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// What a file of the volume holds now, as text.
+/// Reads the current content of a file in the volume.
 pub(crate) fn present(volume: &Path, path: &str) -> Option<String> {
     fs::read_to_string(volume.join(DATA).join(path)).ok()
 }
@@ -113,7 +112,7 @@ fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeEr
     Ok(())
 }
 
-/// Makes the names at the top of the volume lead to the files, and takes away names that no longer do.
+/// Creates the top-level symlinks and removes obsolete ones.
 fn link_names(volume: &Path, files: &Files) -> Result<(), VolumeError> {
     let first = |path: &str| path.split('/').next().unwrap_or(path).to_owned();
     let wanted: BTreeSet<String> = files.keys().map(|path| first(path)).collect();
@@ -134,7 +133,7 @@ fn link_names(volume: &Path, files: &Files) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Whether the folder holds exactly these files with this content.
+/// Whether the directory contains exactly these files and contents.
 fn holds(folder: &Path, files: &Files) -> Result<bool, VolumeError> {
     let mut found = BTreeSet::new();
     list(folder, Path::new(""), &mut found)?;
@@ -159,7 +158,7 @@ fn list(folder: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> Result<()
     for entry in entries {
         let entry = entry.map_err(failed("list", &here))?;
         let path = below.join(entry.file_name());
-        if entry.file_type().map_err(failed("look at", &here))?.is_dir() {
+        if entry.file_type().map_err(failed("inspect", &here))?.is_dir() {
             list(folder, &path, found)?;
         } else {
             found.insert(path);
@@ -168,7 +167,7 @@ fn list(folder: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> Result<()
     Ok(())
 }
 
-/// A name for the next folder that is not taken.
+/// An unused name for the next data directory.
 fn fresh_name(volume: &Path) -> String {
     (0_u64..)
         .map(|number| format!("..{number}"))

@@ -1,4 +1,4 @@
-//! What a kind of volume has to do.
+//! Driver interface for pod-local volume types.
 //!
 //! ```text
 //! prepare ──▶ publish ──▶ the pod runs ──▶ unpublish ──▶ clean up
@@ -6,17 +6,16 @@
 //!                └───┘ whenever an object that the pod refers to has changed
 //! ```
 //!
-//! The outer pair is about the volume on this node (a folder is made, a disk taken over, its file system checked and
-//! opened), the inner one about what this pod sees of it (files, or a mount). The pod's processes are dead before
-//! `unpublish`.
+//! The outer steps manage the volume on the node, such as creating a directory or checking and mounting a disk. The inner steps manage the
+//! files or mount that the pod sees. The pod's processes have exited before `unpublish`.
 //!
-//! # What drivers can rely on, and what they owe
+//! # Driver contract
 //!
-//! - Each call may be repeated, also after a restart of this program in the middle of it, and must then complete it.
-//! - The calls of one pod come one after the other, those of different pods side by side. They run on a thread that
-//!   may block: for the disk, or for the store, by the runtime's handle. What may hang belongs in [`crate::volume_manager`].
-//! - To take down there is only the record: the pod's object may be gone.
-//! - A driver mounts by [`LocalVolume::mount`] alone, which puts the mount on record first.
+//! - Calls must be idempotent, and must complete an operation that a process restart interrupted.
+//! - Calls are serialized per pod and concurrent across pods. They may block on the disk, or on the store through the runtime handle.
+//!   Operations that can hang belong in [`crate::volume_manager`].
+//! - Teardown can use only the record, because the Pod may be gone.
+//! - Drivers mount only through [`LocalVolume::mount`], which records the mount first.
 
 use std::path::PathBuf;
 
@@ -25,12 +24,12 @@ use podium_types::k8s::api::core::v1::{Pod, Volume};
 use super::{LocalVolume, VolumeError};
 use crate::downward_api::FieldInputs;
 
-/// A kind of volume.
+/// The driver of one pod-local volume type.
 pub(crate) trait Driver: Send + Sync {
-    /// The name of the volume's source in a pod's spec. Stands in records, so it never changes.
+    /// The volume source's field name in a pod spec. Stored in records, so it must not change.
     fn name(&self) -> &'static str;
 
-    /// Whether the volume is of this kind.
+    /// Whether this driver handles the volume.
     fn serves(&self, volume: &Volume) -> bool;
 
     /// Makes the volume usable on this node.
@@ -38,25 +37,25 @@ pub(crate) trait Driver: Send + Sync {
         Ok(())
     }
 
-    /// Shows the volume to the pod, or brings what it sees up to date. What is up to date is not touched.
+    /// Publishes the volume to the pod or refreshes it. Unchanged content is not rewritten.
     fn publish(
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
     ) -> Result<PublishedVolume, VolumeError>;
 
-    /// Takes the volume from the pod.
+    /// Unpublishes the volume from the pod.
     fn unpublish(&self, _: &mut LocalVolume<'_>) -> Result<(), VolumeError> {
         Ok(())
     }
 
-    /// Frees what the volume holds of this node, and deletes its data if they were the pod's alone.
+    /// Frees the volume's node resources, and deletes its data if only this pod owned it.
     fn clean_up(&self, _: &mut LocalVolume<'_>) -> Result<(), VolumeError> {
         Ok(())
     }
 }
 
-/// What a pod asks for.
+/// A pod's request for a volume.
 pub(crate) struct Request<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) volume: &'a Volume,
@@ -68,24 +67,24 @@ impl Request<'_> {
         self.pod.metadata.namespace.as_deref().unwrap_or_default()
     }
 
-    /// The group to which the pod wants its volumes to belong.
+    /// The pod's `fsGroup`.
     pub(super) fn fs_group(&self) -> Option<u32> {
         let context = self.pod.spec.as_ref()?.security_context.as_ref()?;
         u32::try_from(context.fs_group?).ok()
     }
 
-    /// The volume's source. Only a volume that the driver does not serve has none.
+    /// Returns the volume's source, which is only missing if this driver does not handle the volume.
     pub(super) fn source<T>(source: Option<&T>) -> Result<&T, VolumeError> {
-        source.ok_or_else(|| VolumeError::Invalid("the volume is of another type".to_owned()))
+        source.ok_or_else(|| VolumeError::Invalid("the volume type does not match its driver".to_owned()))
     }
 }
 
-/// A volume as containers get it.
+/// A volume that is ready to be mounted into containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PublishedVolume {
-    /// The folder or file that is mounted into them.
+    /// The directory or file to mount.
     pub(crate) path: PathBuf,
-    /// No container may write to it.
+    /// No container may write to the volume.
     pub(crate) read_only: bool,
     /// The node created the volume for this pod alone, so it may add mount points to it even if the pod mounts it read-only.
     pub(crate) pod_owned: bool,

@@ -1,4 +1,4 @@
-//! `emptyDir`: room of the pod's own, on the node's disk or as a tmpfs. It goes with the pod.
+//! `emptyDir` volumes: scratch space on the node's disk or on a tmpfs, deleted with the pod.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +15,7 @@ use crate::container;
 
 /// Any user of any of the pod's containers may write.
 const MODE: u32 = 0o777;
-/// New files belong to the group of the folder.
+/// The setgid bit: new files inherit the directory's group.
 const SET_GROUP: u32 = 0o2000;
 
 pub(super) struct EmptyDirDriver;
@@ -59,12 +59,12 @@ impl Driver for EmptyDirDriver {
     }
 }
 
-/// Makes the folder once: from then on its owner and mode are the containers' to change.
+/// Creates the directory once. Containers may change its owner and mode afterwards.
 fn make_folder(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
     if path.is_dir() {
         return Ok(());
     }
-    // Volumes' names have no dots. Under its own name the folder is complete.
+    // Prepare under a temporary name and rename. Volume names contain no dots, so the name cannot collide.
     let new = path.with_extension("new");
     fs::create_dir_all(&new).map_err(failed("make", &new))?;
     if let Some(group) = group {
@@ -94,8 +94,8 @@ fn mount_tmpfs(
     local.mount(&local.in_memory(), &what)
 }
 
-/// The size of a volume in memory: its limit, but no more than the pod may have, or all pods of the node together. Without any
-/// the kernel gives half of the machine's memory.
+/// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. Without any, the kernel uses half of the
+/// machine's memory.
 fn memory_size(source: &EmptyDirVolumeSource, request: &Request<'_>) -> Option<u64> {
     let limit = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok());
     let limit = limit.and_then(|limit| u64::try_from(limit.value()).ok());

@@ -1,4 +1,4 @@
-//! `hostPath`: a file or folder of the node. It is the node's, so nothing of it is ever taken down.
+//! `hostPath` volumes. The file or directory belongs to the node and is never removed.
 
 use std::fs;
 use std::io;
@@ -37,14 +37,14 @@ impl Driver for HostPathDriver {
     }
 }
 
-/// Sees to it that there is something of this `type` at a path.
+/// Ensures that the path exists and matches the hostPath `type`.
 pub(crate) fn provide(path: &Path, kind: &str) -> Result<(), VolumeError> {
     make(path, kind)?;
     check(path, kind)
 }
 
-/// Makes what is missing, if the type says so or says nothing. Others may be at work in the folder above, so nothing is done to what is
-/// there already, and nothing is found again by its name.
+/// Creates a missing path if the type is empty or requests creation. Other processes may modify the parent, so existing entries are not
+/// changed and the path is not resolved again.
 fn make(path: &Path, kind: &str) -> Result<(), VolumeError> {
     let made = match kind {
         "" | "DirectoryOrCreate" => fs::DirBuilder::new().recursive(true).mode(0o755).create(path),
@@ -55,7 +55,7 @@ fn make(path: &Path, kind: &str) -> Result<(), VolumeError> {
         _ => return Ok(()),
     };
     match made {
-        // What it is is looked at next.
+        // The file type is checked next.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made.map_err(failed("make", path)),
     }

@@ -1,7 +1,7 @@
-//! `image`: the files of a container image, read-only (KEP-4639).
+//! `image` volumes: the read-only contents of a container image (KEP-4639).
 //!
-//! The pod gets the image before its volumes are made, and notes here which one it was. That holds until the machine boots, wherever
-//! the tag moves and however often containers or this program start again. The shim mounts the layers, so nothing is to be taken down.
+//! The image is pulled and pinned before volume setup. The pin lasts until reboot, even if the tag moves or containers or this process
+//! restart. The shim mounts the layers, so no teardown is needed.
 
 use std::fs;
 
@@ -13,10 +13,10 @@ use super::driver::Driver;
 use super::{LocalVolume, PublishedVolume, Request, VolumeDirs, VolumeError, volumes_of};
 use crate::sandbox::describe;
 
-/// The image that a volume shows.
+/// The image pinned for a volume.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PinnedImage {
-    /// Its reference by digest.
+    /// The image reference by digest.
     pub(crate) id: String,
     /// Top first.
     pub(crate) layers: Vec<String>,
@@ -33,7 +33,7 @@ impl PinnedImage {
     }
 }
 
-/// A pod's volumes of this kind, with their names.
+/// A pod's image volumes and their names.
 pub(crate) fn of(pod: &Pod) -> Vec<(&str, &ImageVolumeSource)> {
     volumes_of(pod).filter_map(|it| Some((it.name.as_str(), it.image.as_ref()?))).collect()
 }
@@ -55,7 +55,7 @@ impl Driver for ImageDriver {
         local: &mut LocalVolume<'_>,
     ) -> Result<PublishedVolume, VolumeError> {
         let Some(PinnedImage { id, layers }) = PinnedImage::read(local.folders, local.name) else {
-            return Err(VolumeError::Missing("its image is not here".to_owned()));
+            return Err(VolumeError::Missing("the volume's image is not present on the node".to_owned()));
         };
         if layers.is_empty() {
             return Err(VolumeError::Invalid(format!("the image {id} has no layers")));

@@ -1,4 +1,4 @@
-//! One volume of one pod as it is on this node.
+//! Directories and mounts of one pod-local volume.
 
 use std::ffi::CString;
 use std::fs;
@@ -11,42 +11,42 @@ use super::{VolumeDirs, VolumeError, failed};
 use crate::mounts::{self, Mount};
 use crate::remove_dir;
 
-/// A volume's own folders, and the only way for a driver to mount something.
+/// A volume's directories. Drivers must mount through this type.
 pub(crate) struct LocalVolume<'a> {
     pub(super) name: &'a str,
     pub(super) folders: &'a VolumeDirs,
     pub(super) records: &'a mut VolumeRecords,
 }
 
-/// What is to be mounted.
+/// A file system to mount.
 pub(super) struct FileSystem<'a> {
-    /// `tmpfs`, `ext4`.
+    /// The file system type, such as `tmpfs` or `ext4`.
     pub(super) kind: &'a str,
-    /// A device, an export, or a name for what has neither.
+    /// A device, an export, or otherwise an arbitrary name.
     pub(super) source: &'a str,
     pub(super) flags: MountFlags,
     pub(super) options: &'a str,
 }
 
 impl LocalVolume<'_> {
-    /// The volume's folder on disk, which its driver makes if it wants one.
+    /// The volume's directory on disk. The driver creates it if needed.
     pub(super) fn on_disk(&self) -> PathBuf {
         self.folders.disk.join(self.name)
     }
 
-    /// The same in memory. It does not outlive the boot.
+    /// The volume's directory on tmpfs, which is lost on reboot.
     pub(super) fn in_memory(&self) -> PathBuf {
         self.folders.memory.join(self.name)
     }
 
-    /// Mounts a file system on a folder, which is made if missing, unless it is mounted there already.
+    /// Mounts a file system unless it is already mounted, creating the mount point if needed.
     pub(super) fn mount(&mut self, at: &Path, what: &FileSystem<'_>) -> Result<(), VolumeError> {
         fs::create_dir_all(at).map_err(failed("make", at))?;
         let path = at.canonicalize().map_err(failed("find", at))?;
         let (file_system, source) = (what.kind.to_owned(), what.source.to_owned());
         let mount = Mount { path, file_system, source };
         self.records.add_mount(self.name, &mount)?;
-        if mounts::is_mounted(&mount).map_err(failed("see what is mounted on", at))? {
+        if mounts::is_mounted(&mount).map_err(failed("check for mounts on", at))? {
             return Ok(());
         }
         let options =
@@ -55,7 +55,7 @@ impl LocalVolume<'_> {
             .map_err(|error| failed("mount a file system on", at)(error.into()))
     }
 
-    /// Removes one of the volume's folders, with what is on record as mounted for the volume.
+    /// Unmounts the volume's recorded mounts and removes one of its directories.
     pub(super) fn remove(&self, folder: &Path) -> Result<(), VolumeError> {
         Ok(remove_dir::remove(folder, self.records.mounts(self.name))?)
     }

@@ -1,4 +1,4 @@
-//! Files from the entries of an object, and the volumes that hold them.
+//! Projection of ConfigMap and Secret keys into volume files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,20 +9,20 @@ use podium_types::k8s::api::core::v1::KeyToPath;
 use super::atomic_writer::{self, File, Files};
 use super::{PublishedVolume, Request, VolumeError, failed};
 
-/// What is taken of an object.
+/// The keys to project from an object.
 pub(super) struct Selection<'a> {
     /// The object's name.
     pub(super) name: &'a str,
-    /// Which entries under which paths; all of them under their own names if there is nothing here.
+    /// Key-to-path mappings. If empty, every key is projected under its own name.
     pub(super) items: Option<&'a [KeyToPath]>,
-    /// Permission bits of files that have none of their own.
+    /// The default permission bits (`defaultMode`).
     pub(super) mode: Option<i32>,
-    /// What is missing is left out.
+    /// Skip missing objects and keys instead of failing.
     pub(super) optional: bool,
 }
 
 impl Selection<'_> {
-    /// The files of an object of this kind; `None` stands for one that is not there.
+    /// Builds the files for an object. `entries` is `None` if the object does not exist.
     pub(super) fn files(
         &self,
         kind: &str,
@@ -65,7 +65,7 @@ pub(super) fn mode_of(mode: Option<i32>) -> u32 {
     mode.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o644)
 }
 
-/// Makes a folder hold exactly these files, for containers to read.
+/// Publishes a read-only directory that contains exactly these files.
 pub(super) fn publish(
     request: &Request<'_>,
     folder: PathBuf,

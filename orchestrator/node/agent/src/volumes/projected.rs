@@ -18,7 +18,7 @@ use crate::certificates::{Certificates, Credential};
 use crate::interface::{ObjectReader, PodCertificateParams, PodRef, PodTokenRequest};
 use crate::tokens::Tokens;
 
-/// The life of a token that nobody says; the API sets it in every pod.
+/// Default token lifetime. The API server sets this field in every pod.
 const DEFAULT_SECONDS: i64 = 3600;
 
 pub(super) struct ProjectedDriver {
@@ -86,7 +86,7 @@ impl ProjectedDriver {
         Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
     }
 
-    /// The paths of a key and its certificates, with their texts; those that the volume has if there are no others.
+    /// The paths and contents of a private key and its certificates. Falls back to the volume's existing files.
     fn credential(
         &self,
         request: &Request<'_>,

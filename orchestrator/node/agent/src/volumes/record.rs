@@ -1,7 +1,7 @@
-//! What the volumes of a pod hold of this node, on disk before it is so: `<state>/<uid>/volumes.record`.
+//! Write-ahead record of a pod's local volumes and mounts: `<state>/<uid>/volumes.record`.
 //!
-//! Written whole and durably. Its encoding does not describe itself: a variant of [`VersionedRecord`] is frozen once it has
-//! shipped, and a change is a new variant.
+//! Written atomically and durably. The encoding is not self-describing: never change a released variant of [`VersionedRecord`]; add a new
+//! one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,12 +21,11 @@ enum VersionedRecord {
     V1(BTreeMap<String, VolumeRecord>),
 }
 
-/// What is known of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct VolumeRecord {
-    /// By the name of its driver.
+    /// The driver's name.
     driver: String,
-    /// In the order in which they were mounted; not all of them need be mounted.
+    /// In mount order. Some may not be mounted.
     mounts: Vec<Mount>,
 }
 
@@ -37,11 +36,11 @@ pub(super) struct VolumeRecords {
 }
 
 impl VolumeRecords {
-    /// Reads what is on record. If that is damaged nothing is known: what is mounted then counts as somebody else's.
+    /// Loads the records. A corrupt file counts as empty, so existing mounts are treated as foreign.
     pub(super) fn open(pod_dir: &Path) -> Self {
         let file = pod_dir.join(NAME);
         let stored = record::read(&file).unwrap_or_else(|error| {
-            tracing::error!(%error, "the record of a pod's volumes cannot be used");
+            tracing::error!(%error, "cannot read the pod's volume record");
             None
         });
         let volumes = stored.map(|VersionedRecord::V1(volumes)| volumes).unwrap_or_default();
@@ -53,12 +52,12 @@ impl VolumeRecords {
         self.volumes.iter().map(|(name, known)| (name.clone(), known.driver.clone())).collect()
     }
 
-    /// What was mounted for a volume.
+    /// The recorded mounts of a volume.
     pub(super) fn mounts(&self, volume: &str) -> &[Mount] {
         self.volumes.get(volume).map(|known| known.mounts.as_slice()).unwrap_or_default()
     }
 
-    /// Puts volumes with the names of their drivers on record.
+    /// Records volumes and their driver names.
     pub(super) fn add<'a>(
         &mut self,
         volumes: impl Iterator<Item = (&'a str, &'a str)>,
@@ -71,10 +70,10 @@ impl VolumeRecords {
         if self.volumes.len() == known { Ok(()) } else { self.write() }
     }
 
-    /// Puts a mount on record that is about to be made.
+    /// Records a mount before it is created.
     pub(super) fn add_mount(&mut self, volume: &str, mount: &Mount) -> Result<(), VolumeError> {
         let Some(known) = self.volumes.get_mut(volume) else {
-            return Err(VolumeError::Invalid(format!("volume {volume} is not on record")));
+            return Err(VolumeError::Invalid(format!("volume {volume} is missing from the pod's volume record")));
         };
         if known.mounts.contains(mount) {
             return Ok(());
@@ -83,7 +82,7 @@ impl VolumeRecords {
         self.write()
     }
 
-    /// Forgets everything: nothing is left of the volumes.
+    /// Deletes the record after all volumes are torn down.
     pub(super) fn delete(self) -> Result<(), VolumeError> {
         match fs::remove_file(&self.file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -107,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_form_of_the_record_is_read_for_ever() {
+    fn v1_mount_record_stays_readable() {
         // Frozen: these bytes were written by the first version and must decode in every later one.
         let bytes = b"\x01\x00\x00\x01\x05cache\x08emptyDir\x01\x02/v\x05tmpfs\x05tmpfs";
         let dir = tempfile::tempdir().expect("a folder");
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_record_says_nothing_and_is_replaced() {
+    fn corrupt_mount_record_reads_as_empty_and_is_replaced() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join("volumes.record"), b"\x01\x00torn").expect("damage");
         let mut records = VolumeRecords::open(dir.path());

@@ -1,4 +1,4 @@
-//! Volumes on the file system of the machine that runs the tests.
+//! Tests of pod-local volumes on the host file system.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -56,7 +56,7 @@ impl ObjectReader for Objects {
     }
 }
 
-/// These pods ask for none.
+/// A token source for pods that request no tokens.
 struct NoTokens;
 
 impl TokenSource for NoTokens {
@@ -93,7 +93,7 @@ impl Node {
         self.volumes.set_up(pod, &self.folders, &FieldInputs::default())
     }
 
-    /// Where the volume `v` of a pod is.
+    /// The path of the pod's volume `v`.
     fn path(&self, pod: &Pod) -> PathBuf {
         self.set_up(pod).expect("volumes").remove("v").expect("the volume").path
     }
@@ -125,7 +125,7 @@ fn pod(volumes: Value) -> Pod {
 }
 
 #[test]
-fn config_map_files_are_replaced_all_at_once_and_old_names_go() {
+fn config_map_update_is_atomic_and_removes_old_keys() {
     let node = Node::with(json!({"a": "1", "b": "1"}));
     let pod = pod(json!([{"name": "v", "configMap": {"name": "conf"}}]));
     let volume = &node.path(&pod);
@@ -186,7 +186,7 @@ fn secrets_and_projections_stay_in_memory() {
 }
 
 #[test]
-fn chosen_trust_bundles_become_one_file_with_each_anchor_once() {
+fn trust_bundles_are_merged_and_deduplicated() {
     let node = Node::with(json!({}));
     let with = |mut source: Value| {
         source["path"] = json!("roots.pem");
@@ -206,7 +206,7 @@ fn chosen_trust_bundles_become_one_file_with_each_anchor_once() {
     }
     for (source, why) in [
         (json!({"name": "a.b:c:ne"}), "clustertrustbundle \"a.b:c:ne\" not found"),
-        (json!({"signerName": "a.b/c"}), "of the signer \"a.b/c\" fits labelSelector"),
+        (json!({"signerName": "a.b/c"}), "of the signer \"a.b/c\" matches labelSelector"),
     ] {
         let refusal = node.set_up(&with(source)).expect_err("a refusal");
         assert!(refusal.ends_with(why), "{refusal}");
@@ -214,14 +214,14 @@ fn chosen_trust_bundles_become_one_file_with_each_anchor_once() {
 }
 
 #[tokio::test]
-async fn a_pod_keeps_the_certificate_of_an_earlier_run_while_there_is_no_other() {
+async fn existing_certificate_is_kept_until_a_new_one_is_issued() {
     let node = Node::with(json!({"key": "old key", "chain": "old chain"}));
     let with = |source: Value| pod(json!([{"name": "v", "projected": {"sources": [source]}}]));
     let source = json!({"signerName": "a.b/c", "keyType": "ED25519", "keyPath": "key", "certificateChainPath": "chain"});
     let certified = with(json!({"podCertificate": source}));
     let refusal = node.set_up(&certified).expect_err("it has none");
     assert!(refusal.contains("no certificate from the signer \"a.b/c\""), "{refusal}");
-    // The files, as that run has left them.
+    // Simulate the files left by an earlier process.
     node.path(&with(json!({"configMap": {"name": "conf"}})));
     let volume = node.path(&certified);
     let read = |name| fs::read_to_string(volume.join(name)).expect("a file");
@@ -229,7 +229,7 @@ async fn a_pod_keeps_the_certificate_of_an_earlier_run_while_there_is_no_other()
 }
 
 #[test]
-fn what_is_missing_or_not_supported_is_named() {
+fn volume_errors_identify_missing_or_unsupported_sources() {
     let node = Node::with(json!({}));
     let refused = |volume: Value| node.set_up(&pod(json!([volume]))).expect_err("a refusal");
     assert_eq!(
@@ -255,7 +255,7 @@ fn what_is_missing_or_not_supported_is_named() {
 }
 
 #[test]
-fn empty_dir_is_open_to_all_and_survives_a_second_preparation() {
+fn empty_dir_is_world_writable_and_setup_is_idempotent() {
     let node = Node::with(json!({}));
     let pod = pod(json!([{"name": "v", "emptyDir": {}}]));
     let volume = &node.path(&pod);
@@ -268,7 +268,7 @@ fn empty_dir_is_open_to_all_and_survives_a_second_preparation() {
 }
 
 #[test]
-fn memory_volume_is_on_record_before_it_is_mounted_and_taken_down_from_there() {
+fn tmpfs_is_recorded_before_mount_and_torn_down_from_record() {
     in_own_mounts(|| {
         let node = Node::with(json!({}));
         let mut pod =
@@ -277,7 +277,7 @@ fn memory_volume_is_on_record_before_it_is_mounted_and_taken_down_from_there() {
         spec.security_context = serde_json::from_value(json!({"fsGroup": 7})).expect("a context");
         let mounted = || mounts::below(&node.folders.memory).expect("the table").len();
 
-        // A folder in the way of the new record stands for a disk that takes nothing more.
+        // A directory at the record's temporary path simulates a full disk.
         let obstacle = node.folders.pod.join("volumes.new");
         fs::create_dir_all(&obstacle).expect("a folder");
         node.set_up(&pod).expect_err("no record, no mount");
@@ -292,7 +292,7 @@ fn memory_volume_is_on_record_before_it_is_mounted_and_taken_down_from_there() {
         node.set_up(&pod).expect("volumes again");
         assert!(volume.join("kept").exists() && mounted() == 1);
 
-        // As a later run of the program does, without the pod's object.
+        // Tear down without the Pod object, as after a restart.
         node.take_down().expect("removal");
         assert_eq!((mounted(), node.folders.memory.exists()), (0, false));
         assert_eq!(names(&node.folders.pod), Vec::<String>::new());
@@ -300,7 +300,7 @@ fn memory_volume_is_on_record_before_it_is_mounted_and_taken_down_from_there() {
 }
 
 #[test]
-fn memory_volume_is_no_larger_than_its_pod_may_be() {
+fn tmpfs_size_is_capped_by_pod_memory_limit() {
     in_own_mounts(|| {
         let node = Node::with(json!({}));
         let mut pod = pod(json!([
@@ -321,7 +321,7 @@ fn memory_volume_is_no_larger_than_its_pod_may_be() {
 }
 
 #[test]
-fn disk_in_a_volume_outlives_the_volume() {
+fn foreign_mount_survives_volume_teardown() {
     in_own_mounts(|| {
         let node = Node::with(json!({"a": "1"}));
         let pod = pod(json!([
@@ -345,7 +345,7 @@ fn disk_in_a_volume_outlives_the_volume() {
 }
 
 #[test]
-fn volume_of_a_driver_that_is_not_here_is_left_and_named() {
+fn volume_with_unknown_driver_is_kept_and_reported() {
     let node = Node::with(json!({}));
     let volume = node.path(&pod(json!([{"name": "v", "emptyDir": {}}])));
     let mut records = super::record::VolumeRecords::open(&node.folders.pod);

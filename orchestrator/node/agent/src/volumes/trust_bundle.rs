@@ -1,6 +1,6 @@
-//! `clusterTrustBundle`, a source of projected volumes: the certificates of some bundles in one file.
+//! The `clusterTrustBundle` projected volume source: merges the certificates of the selected bundles into one file.
 //!
-//! Each is there once, and in the order of their bytes. So the file changes only when whom the pod trusts does.
+//! Certificates are deduplicated and sorted bytewise, so the file only changes when the set of trust anchors does.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use podium_types::{LabelSelector, to_value};
 use super::VolumeError;
 use crate::interface::ObjectReader;
 
-/// The text of the file; empty if there is no bundle and none has to be.
+/// The file's content. Empty if the source is optional and no bundle matches.
 pub(super) fn anchors(
     objects: &dyn ObjectReader,
     source: &ClusterTrustBundleProjection,
@@ -22,7 +22,7 @@ pub(super) fn anchors(
         let signer = source.signer_name.as_deref().unwrap_or_default();
         return Err(VolumeError::Missing(match &source.name {
             Some(name) => format!("clustertrustbundle {name:?} not found"),
-            None => format!("no clustertrustbundle of the signer {signer:?} fits labelSelector"),
+            None => format!("no clustertrustbundle of the signer {signer:?} matches labelSelector"),
         }));
     }
     let mut anchors = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Pods that have certificates in their volumes.
+//! Tests of pod certificate and trust bundle volumes.
 
 use std::fs;
 use std::time::Duration;
@@ -47,18 +47,18 @@ fn certified() -> Value {
     }}))
 }
 
-/// Signers give this to the request that waits, and nothing to the next.
+/// Issues a certificate for the pending request only.
 fn issue(machine: &Machine, chain: &str, refresh_after: Duration) {
     let answer = SignerResponse::Issued { chain: chain.to_owned(), refresh_after };
     machine.known(|known| known.answer = Some(answer));
 }
 
 #[tokio::test]
-async fn pod_waits_for_its_certificate_and_gets_the_next_with_another_key() {
+async fn pod_waits_for_certificate_and_renewal_uses_a_new_key() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", certified()))).await;
-    machine.wait("an event", |known| has_told(known, "FailedMount", "not answered yet")).await;
+    machine.wait("an event", |known| has_told(known, "FailedMount", "not responded yet")).await;
     issue(&machine, "first\n", Duration::ZERO);
     machine.wait_running("u", "c", 0).await;
     let files = || ["both", "key", "chain"].map(|name| file(&machine, name));
@@ -70,7 +70,7 @@ async fn pod_waits_for_its_certificate_and_gets_the_next_with_another_key() {
 }
 
 #[tokio::test]
-async fn pod_is_told_that_its_certificate_is_denied() {
+async fn denied_certificate_request_records_an_event() {
     let machine = Machine::new();
     let (verdict, message) = ("Denied".to_owned(), "not you".to_owned());
     machine.known(|known| known.answer = Some(SignerResponse::Refused { verdict, message }));

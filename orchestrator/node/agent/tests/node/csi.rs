@@ -1,4 +1,5 @@
-//! A CSI driver at its sockets. It shows what it is asked as `protoc --decode_raw` would, so that the tests can stand beside `csi.proto`.
+//! CSI tests with a fake driver. It records requests in the style of `protoc --decode_raw`, so that assertions can be compared with
+//! `csi.proto`.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -31,14 +32,14 @@ const STAGING: &str = "/kubelet/plugins/kubernetes.io/csi/csi.test/ba7816bf8f01c
 #[derive(Clone)]
 struct Driver {
     root: PathBuf,
-    /// Of the node service.
+    /// The node service capabilities.
     capabilities: &'static [u8],
     calls: Arc<Mutex<Vec<String>>>,
     /// A method that fails.
     broken: Arc<Mutex<&'static str>>,
 }
 
-/// A text or a message of less than 128 bytes.
+/// Encodes a string or message field shorter than 128 bytes.
 fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     [&[number << 3 | 2, content.len() as u8][..], &content].concat()
@@ -120,14 +121,14 @@ impl Driver {
         }
     }
 
-    /// What a method was last asked.
+    /// The last request to a method.
     fn asked(&self, method: &str) -> Option<String> {
         let calls = self.calls.lock().expect("a lock");
         calls.iter().rev().find_map(|it| Some(it.split_once(&format!("/{method} "))?.1.to_owned()))
     }
 }
 
-/// The claim `pv` with a volume of the driver, which could not be attached.
+/// Creates the PVC `pv`, bound to a volume of this driver whose attachment failed.
 fn provide(machine: &Machine) -> String {
     let secret = json!({"namespace": "system", "name": "key"});
     let csi = json!({"driver": NAME, "volumeHandle": "abc", "fsType": "xfs", "volumeAttributes": {"tier": "fast"},
@@ -144,7 +145,7 @@ fn provide(machine: &Machine) -> String {
 }
 
 #[test]
-fn a_driver_registers_with_its_topology_and_goes_with_its_socket() {
+fn csi_driver_registers_topology_and_deregisters_with_socket() {
     let machine = Machine::new();
     let (runtime, _agent) = start(&machine);
     runtime.block_on(async {
@@ -165,7 +166,7 @@ fn a_driver_registers_with_its_topology_and_goes_with_its_socket() {
 }
 
 #[test]
-fn a_volume_is_attached_staged_published_measured_grown_and_taken_down_by_the_specification() {
+fn csi_volume_lifecycle_follows_the_specification() {
     let machine = Machine::new();
     let attachment = provide(&machine);
     let (runtime, agent) = start(&machine);
@@ -232,7 +233,7 @@ fn a_volume_is_attached_staged_published_measured_grown_and_taken_down_by_the_sp
 }
 
 #[test]
-fn a_volume_in_a_pods_spec_comes_with_what_its_driver_asks_to_know_and_again_if_it_wants() {
+fn inline_csi_volume_gets_pod_info_and_is_republished() {
     let machine = Machine::new();
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! Shims without containers: they speak the protocol, and keep processes that exist in their books only.
+//! Fake shims that implement the shim protocol with simulated containers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -78,12 +78,12 @@ impl FakeShims {
         Arc::clone(self.0.lock().expect("a lock").shims.get(dir).expect("a shim"))
     }
 
-    /// A container ends by itself.
+    /// Simulates a container exit.
     pub(crate) fn exit(&self, dir: &Path, id: &str, code: i32) {
         self.shim(dir).end(id, code, None);
     }
 
-    /// The shim dies without a word.
+    /// Simulates a shim crash.
     pub(crate) fn kill(&self, dir: &Path) {
         let shim = self.shim(dir);
         let mut state = shim.state.lock().expect("a lock");
@@ -93,12 +93,12 @@ impl FakeShims {
             let _closed = subscriber.shutdown(std::net::Shutdown::Both);
         }
         drop(state);
-        // Wakes the listener, which then goes.
+        // Wake the listener so that it exits.
         let _gone = UnixStream::connect(paths::socket(dir));
         let _gone = fs::remove_file(paths::socket(dir));
     }
 
-    /// What a container was made from.
+    /// The configuration that a container was created with.
     pub(crate) fn config(&self, dir: &Path, id: &str) -> ContainerConfig {
         let shim = self.shim(dir);
         let state = shim.state.lock().expect("a lock");
@@ -268,7 +268,7 @@ impl Shim {
         tell(&mut state, &status);
     }
 
-    /// Runs the command on the machine of the test, on the descriptors that came with it.
+    /// Runs the command on the test host with the passed descriptors.
     fn exec(&self, stream: &UnixStream, config: &ExecConfig, decoder: &mut Decoder) {
         let fds: Vec<OwnedFd> = std::iter::from_fn(|| decoder.take_fd()).collect();
         let [stdin, stdout, stderr] = <[OwnedFd; 3]>::try_from(fds).expect("three descriptors");
@@ -293,11 +293,11 @@ impl Shim {
             stream,
             &Reply::ExecExited(ExecExit { code: status.code().unwrap_or(137), signal: None }),
         );
-        // The connection is the client's to close.
+        // Wait for the client to close the connection.
         let _end = (&mut &*stream).read(&mut [0]);
     }
 
-    /// Its command says that it can be created and not started.
+    /// Whether the container's command simulates a start failure after successful creation.
     fn is_broken(&self, id: &str) -> bool {
         let state = self.state.lock().expect("a lock");
         let found = state.containers.iter().find(|(config, _)| config.id == id);

@@ -1,4 +1,4 @@
-//! Everything around the agent: an API that remembers what it is told, images, a network, objects.
+//! Test fixture with fakes for the agent's dependencies: API, images, network and objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::fake_shims::FakeShims;
 use super::storage::Storage;
 
-/// What the API and the node's parts know.
+/// State of the fake API and node services.
 #[derive(Default)]
 pub(crate) struct FakeState {
     pub(crate) pods: BTreeMap<String, Pod>,
@@ -36,13 +36,13 @@ pub(crate) struct FakeState {
     pub(crate) tokens: usize,
     pub(crate) token_life: Option<Duration>,
     pub(crate) requests: usize,
-    /// What is said to the next request that is looked at, and to no other.
+    /// The response for the next certificate request poll only.
     pub(crate) answer: Option<SignerResponse>,
     pub(crate) writes: usize,
     pub(crate) drivers: BuiltInDrivers,
 }
 
-/// One node: its folders, its shims, and what is around it. Agents come and go.
+/// A test node with its directories, shims and fakes. It outlives individual agents.
 #[derive(Clone)]
 pub(crate) struct Machine {
     dir: Arc<tempfile::TempDir>,
@@ -73,7 +73,7 @@ impl Machine {
         use_it(&mut self.known.lock().expect("a lock"))
     }
 
-    /// Starts an agent on this node and tells it of all pods.
+    /// Starts an agent on this node and sends it the pod list.
     pub(crate) async fn agent(&self) -> Agent {
         let host: IpAddr = "10.0.2.15".parse().expect("an address");
         let mut config = AgentConfig::shipped("n1".to_owned(), vec![host], Vec::new());
@@ -101,7 +101,7 @@ impl Machine {
         agent
     }
 
-    /// Makes a pod in the API.
+    /// Creates a pod in the fake API.
     pub(crate) fn create(&self, uid: &str, spec: Value) -> Arc<Pod> {
         let metadata = json!({"name": uid, "namespace": "ns", "uid": uid});
         let pod: Pod =
@@ -121,7 +121,7 @@ impl Machine {
         })
     }
 
-    /// Waits until the API shows what is wanted.
+    /// Waits until the fake API's state satisfies the condition.
     pub(crate) async fn wait(&self, what: &str, condition: impl Fn(&FakeState) -> bool) {
         let holds = async {
             while !self.known(|known| condition(known)) {
@@ -134,7 +134,7 @@ impl Machine {
         }
     }
 
-    /// Waits until a container runs with so many restarts behind it.
+    /// Waits until a container is running with the given restart count.
     pub(crate) async fn wait_running(&self, uid: &str, container: &str, restarts: i32) {
         self.wait("running", |known| {
             known.container(uid, container).is_some_and(|status| {

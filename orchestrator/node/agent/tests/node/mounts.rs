@@ -1,4 +1,4 @@
-//! Pods' folders in which something is mounted, each test in a mount namespace of its own. Needs root.
+//! Tests of pod cleanup with mounts in pod directories, each in a private mount namespace. Requires root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::fixture::Machine;
 use super::pods::killable;
 
-/// Runs `work` on a thread whose mounts, and those of all threads that it starts, the machine does not see.
+/// Runs `work` on a thread with a private mount namespace, which its child threads inherit.
 pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
@@ -25,7 +25,7 @@ pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
     });
 }
 
-/// A folder of the machine that is no pod's, with a file.
+/// Creates a host directory with one file, outside any pod.
 fn disk(machine: &Machine) -> PathBuf {
     let disk = machine.path("disk");
     fs::create_dir(&disk).expect("a folder");
@@ -33,7 +33,7 @@ fn disk(machine: &Machine) -> PathBuf {
     disk
 }
 
-/// Mounts the disk and a tmpfs with a file in it below a pod's folder, as neither the agent nor the pod has.
+/// Creates foreign mounts under a pod directory: the disk, and a tmpfs with one file.
 fn mount_in(volume: &Path, disk: &Path) -> [PathBuf; 2] {
     let points = ["disk", "tmpfs"].map(|name| volume.join(name));
     let [bound, tmpfs] = &points;
@@ -54,7 +54,7 @@ pub(crate) fn mounts_below(folder: &Path) -> usize {
 }
 
 #[test]
-fn what_is_mounted_in_a_pods_folder_outlives_the_pod_and_a_restart_in_its_removal() {
+fn foreign_mounts_survive_pod_removal_and_agent_restart() {
     in_own_mounts(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
@@ -89,7 +89,7 @@ fn what_is_mounted_in_a_pods_folder_outlives_the_pod_and_a_restart_in_its_remova
 }
 
 #[test]
-fn deleted_pod_is_cleared_away_when_nothing_is_mounted_in_it_any_more() {
+fn deleted_pod_is_cleaned_up_once_foreign_mounts_are_gone() {
     in_own_mounts(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
@@ -113,7 +113,7 @@ fn deleted_pod_is_cleared_away_when_nothing_is_mounted_in_it_any_more() {
 }
 
 #[test]
-fn what_an_earlier_run_has_mounted_is_taken_down_from_its_record() {
+fn recorded_mounts_are_torn_down_after_agent_restart() {
     in_own_mounts(|| {
         let machine = Machine::new();
         let spec = json!({
@@ -132,7 +132,7 @@ fn what_an_earlier_run_has_mounted_is_taken_down_from_its_record() {
 }
 
 #[test]
-fn folder_of_the_node_that_a_killed_shim_has_left_mounted_outlives_the_pod() {
+fn host_directory_mounted_by_killed_shim_survives_pod_removal() {
     in_own_mounts(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
@@ -158,7 +158,7 @@ fn folder_of_the_node_that_a_killed_shim_has_left_mounted_outlives_the_pod() {
     });
 }
 
-/// Runs the pod `u` until its container does, and kills the agent.
+/// Starts pod `u`, waits for its container to run, and kills the agent.
 fn run_pod(machine: &Machine, spec: Value) {
     let (runtime, agent) = killable(machine, None);
     runtime.block_on(async {

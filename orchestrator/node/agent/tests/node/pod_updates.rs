@@ -1,4 +1,4 @@
-//! Pods that are debugged and resized, and what is kept of them when they are deleted.
+//! Tests of ephemeral containers, in-place resize and the logs of deleted pods.
 
 use std::fs;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{FakeState, Machine};
 
-/// Containers `c0`, `c1`… with so many thousandths of a core, and as many MiB.
+/// Containers `c0`, `c1`… where each size is both millicores and MiB.
 fn sized(sizes: &[u64]) -> Value {
     let container = |(index, size): (usize, &u64)| {
         let amounts = json!({"cpu": format!("{size}m"), "memory": format!("{size}Mi")});
@@ -37,7 +37,7 @@ async fn change(machine: &Machine, agent: &Agent, spec: Value) {
 }
 
 #[tokio::test]
-async fn ephemeral_container_joins_the_instance_of_its_target_that_runs() {
+async fn ephemeral_container_joins_running_target_instance() {
     let machine = Machine::new();
     let agent = running(&machine, &[50]).await;
     machine.shims.exit(&machine.shim_dir("u"), "c0.0", 1);
@@ -65,7 +65,7 @@ async fn ephemeral_container_joins_the_instance_of_its_target_that_runs() {
 }
 
 #[tokio::test]
-async fn resize_reaches_the_groups_of_all_containers_and_of_the_pod() {
+async fn resize_updates_container_and_pod_cgroups() {
     let machine = Machine::new();
     let agent = running(&machine, &[50, 50, 50]).await;
     let groups =

@@ -1,4 +1,4 @@
-//! Pods from binding to deletion, through deaths of agent and shim.
+//! Pod lifecycle tests from binding to deletion, including agent and shim crashes.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ async fn pod_runs_from_its_binding_to_its_deletion() {
 }
 
 #[tokio::test]
-async fn ended_container_runs_again_without_its_registry() {
+async fn exited_container_restarts_without_the_registry() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", redis()))).await;
@@ -81,7 +81,7 @@ async fn ended_container_runs_again_without_its_registry() {
     );
 }
 
-/// Runs an agent on a runtime of its own, so that it can be killed with everything it has begun.
+/// Runs an agent on its own runtime, so that it can be killed with all its tasks.
 pub(crate) fn killable(machine: &Machine, pod: Option<&str>) -> (tokio::runtime::Runtime, Agent) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -100,7 +100,7 @@ pub(crate) fn killable(machine: &Machine, pod: Option<&str>) -> (tokio::runtime:
 }
 
 #[test]
-fn killed_agent_finds_its_pods_and_ends_in_between_are_exact() {
+fn restarted_agent_recovers_pods_and_missed_exits() {
     let machine = Machine::new();
     killable(&machine, Some("u")).0.shutdown_background();
     let (second, agent) = killable(&machine, None);
@@ -128,7 +128,7 @@ fn killed_agent_finds_its_pods_and_ends_in_between_are_exact() {
 }
 
 #[test]
-fn shim_that_died_with_the_agent_away_costs_its_pod_one_restart() {
+fn shim_crash_while_agent_is_down_causes_one_restart() {
     let machine = Machine::new();
     killable(&machine, Some("u")).0.shutdown_background();
     machine.shims.kill(&machine.shim_dir("u"));
@@ -139,7 +139,7 @@ fn shim_that_died_with_the_agent_away_costs_its_pod_one_restart() {
 }
 
 #[test]
-fn pod_that_was_deleted_while_the_agent_was_away_is_cleared_away() {
+fn pod_deleted_while_agent_is_down_is_cleaned_up() {
     let machine = Machine::new();
     killable(&machine, Some("u")).0.shutdown_background();
     machine.known(|known| known.pods.clear());
@@ -164,7 +164,7 @@ async fn dead_shim_is_replaced_and_its_pod_restarted() {
 }
 
 #[tokio::test]
-async fn missing_config_map_is_waited_for_and_its_files_follow_it() {
+async fn pod_waits_for_config_map_and_receives_updates() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let spec = json!({
@@ -203,7 +203,7 @@ async fn missing_config_map_is_waited_for_and_its_files_follow_it() {
 }
 
 #[test]
-fn token_of_a_pod_is_replaced_in_time_and_kept_while_there_is_no_other() {
+fn pod_token_is_refreshed_and_kept_if_refresh_fails() {
     let machine = Machine::new();
     let data = json!({"ca.crt": "a certificate"});
     machine.known(|known| {
@@ -284,7 +284,7 @@ async fn exec_passes_streams_and_returns_the_exit_code() {
 }
 
 #[tokio::test]
-async fn logs_are_those_of_the_instance_that_is_asked_for() {
+async fn logs_come_from_the_requested_instance() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", redis()))).await;
@@ -324,7 +324,7 @@ async fn logs_are_those_of_the_instance_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn reports_wait_for_an_api_that_is_away() {
+async fn status_updates_are_retried_while_api_is_down() {
     let machine = Machine::new();
     machine.known(|known| known.api_is_down = true);
     let agent = machine.agent().await;
@@ -338,10 +338,10 @@ async fn reports_wait_for_an_api_that_is_away() {
 }
 
 #[tokio::test]
-async fn record_that_the_disk_refuses_is_written_when_it_can_be() {
+async fn failed_pod_record_write_is_retried() {
     let machine = Machine::new();
     let agent = machine.agent().await;
-    // A folder in the way of the new record stands for a disk that takes nothing more.
+    // A directory at the record's temporary path simulates a full disk.
     let obstacle = machine.path("state/u/record.new");
     std::fs::create_dir_all(&obstacle).expect("a folder");
     agent.take(Change::Pod(machine.create("u", redis()))).await;
@@ -353,7 +353,7 @@ async fn record_that_the_disk_refuses_is_written_when_it_can_be() {
 }
 
 #[tokio::test]
-async fn program_that_is_not_in_the_image_is_a_failed_start() {
+async fn missing_executable_is_a_start_failure() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i:1", "command": ["missing"]}]});
@@ -372,7 +372,7 @@ async fn program_that_is_not_in_the_image_is_a_failed_start() {
 }
 
 #[tokio::test]
-async fn instance_that_was_created_and_cannot_be_started_does_not_stay() {
+async fn instance_is_removed_after_start_failure() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let spec = json!({"containers": [{"name": "c", "image": "i:1", "command": ["broken"]}]});
@@ -387,7 +387,7 @@ async fn instance_that_was_created_and_cannot_be_started_does_not_stay() {
 }
 
 #[tokio::test]
-async fn pods_beyond_the_nodes_room_are_refused() {
+async fn pod_exceeding_allocatable_is_rejected() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let big = json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": {"memory": "900Ti"}}}]});
@@ -420,7 +420,7 @@ async fn shutdown_stops_every_pod_and_keeps_its_object() {
 }
 
 #[test]
-fn images_are_in_use_by_reference_and_by_the_digest_that_runs() {
+fn images_in_use_include_reference_and_running_digest() {
     let machine = Machine::new();
     killable(&machine, Some("u")).0.shutdown_background();
     let in_use = |agent: &Agent| agent.images_in_use().expect("all pods are known");
@@ -437,7 +437,7 @@ fn images_are_in_use_by_reference_and_by_the_digest_that_runs() {
 }
 
 #[tokio::test]
-async fn files_of_the_downward_api_follow_the_labels() {
+async fn downward_api_files_track_label_changes() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let mut spec = redis();
@@ -457,7 +457,7 @@ async fn files_of_the_downward_api_follow_the_labels() {
 }
 
 #[tokio::test]
-async fn pod_that_writes_more_than_it_may_is_evicted_and_frees_the_disk() {
+async fn pod_over_storage_limit_is_evicted_and_frees_disk() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     let mut spec = redis();
@@ -477,7 +477,7 @@ async fn pod_that_writes_more_than_it_may_is_evicted_and_frees_the_disk() {
 }
 
 #[test]
-fn image_of_a_volume_is_waited_for_and_then_kept_whoever_starts_again() {
+fn image_volume_is_awaited_and_stays_pinned_across_restarts() {
     let machine = Machine::new();
     let registry = |error: Option<&str>| {
         machine.known(|known| known.pull_error = error.map(str::to_owned));

@@ -1,4 +1,4 @@
-//! Volumes of claims, with a driver that is part of the node and notes what it is asked.
+//! PVC volume tests with a fake built-in driver that records its calls.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,12 +22,12 @@ use super::storage::Storage;
 
 const DRIVER: &str = "disks";
 
-/// Makes folders for volumes. A call is its name and the volume's handle.
+/// A driver that creates directories and records each call as its name and the volume handle.
 #[derive(Default)]
 struct Disks {
     storage: Storage,
     calls: Mutex<Vec<String>>,
-    /// Calls that do not return while they are here.
+    /// Calls block while they are in this set.
     hanging: (Mutex<BTreeSet<String>>, Condvar),
 }
 
@@ -74,7 +74,7 @@ impl VolumeDriver for Disks {
     }
 }
 
-/// A node that may open the volumes `x` and `y`, which have claims of those names and this spec.
+/// A node with the attached volumes `x` and `y`, which have this spec and PVCs of the same names.
 fn node(mut spec: Value) -> (Machine, Arc<Disks>) {
     let machine = Machine::new();
     let disks = Arc::new(Disks { storage: machine.storage.clone(), ..Disks::default() });
@@ -87,14 +87,14 @@ fn node(mut spec: Value) -> (Machine, Arc<Disks>) {
     (machine, disks)
 }
 
-/// An agent that can be killed, and hears of storage.
+/// Starts a killable agent that receives storage changes.
 pub(crate) fn start(machine: &Machine) -> (Runtime, Agent) {
     let (runtime, agent) = killable(machine, None);
     runtime.block_on(async { machine.storage.tell(&agent) });
     (runtime, agent)
 }
 
-/// A pod's spec, whose container `c` has the volume `v` of a claim.
+/// A pod spec whose container `c` mounts a PVC as volume `v`.
 pub(crate) fn claiming(claim: &str) -> Value {
     let mounts = json!([{"name": "v", "mountPath": "/data"}]);
     json!({"containers": [{"name": "c", "image": "redis:1", "volumeMounts": mounts}],
@@ -111,7 +111,7 @@ pub(crate) async fn delete(machine: &Machine, agent: &Agent, uid: &str) {
     machine.wait("the deletion", |known| known.deleted.contains(uid)).await;
 }
 
-/// Whether a pod's status says so of its container.
+/// Whether the waiting message of the pod's container contains the text.
 pub(crate) fn says(known: &FakeState, uid: &str, words: &str) -> bool {
     let waiting = known.container(uid, "c").and_then(|it| it.state?.waiting?.message);
     waiting.is_some_and(|message| message.contains(words))
@@ -122,7 +122,7 @@ fn is_empty(folder: &Path) -> bool {
 }
 
 #[test]
-fn a_volume_is_staged_once_for_all_pods_and_only_while_it_is_listed_and_given() {
+fn volume_is_staged_once_and_only_while_in_use_and_attached() {
     let (machine, disks) = node(json!({}));
     machine.storage.give(DRIVER, &[]);
     let (runtime, agent) = start(&machine);
@@ -131,7 +131,7 @@ fn a_volume_is_staged_once_for_all_pods_and_only_while_it_is_listed_and_given() 
         spec["securityContext"] = json!({"fsGroup": 77});
         agent.take(Change::Pod(machine.create("a", spec))).await;
         machine.wait("the listing", |_| machine.storage.in_use() == ["x"]).await;
-        let why = "has not been given to this node";
+        let why = "is not attached to this node";
         machine.wait("the reason", |known| says(known, "a", why)).await;
         let is_told = |it: &String| it.starts_with("FailedAttachVolume") && it.contains(why);
         assert!(machine.known(|known| known.events.iter().any(is_told)));
@@ -157,7 +157,7 @@ fn a_volume_is_staged_once_for_all_pods_and_only_while_it_is_listed_and_given() 
 }
 
 #[test]
-fn a_pod_waits_for_its_claim_and_for_who_has_a_volume_for_one_pod() {
+fn pod_waits_for_its_pvc_and_for_read_write_once_pod_holder() {
     let (machine, _) = node(json!({"accessModes": ["ReadWriteOncePod"]}));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
@@ -176,7 +176,7 @@ fn a_pod_waits_for_its_claim_and_for_who_has_a_volume_for_one_pod() {
 }
 
 #[test]
-fn a_driver_that_hangs_holds_up_no_other_pod_no_removal_and_no_shutdown() {
+fn hung_driver_does_not_block_other_pods_deletion_or_shutdown() {
     let (machine, disks) = node(json!({}));
     disks.hang(&["stage x"]);
     let (runtime, agent) = start(&machine);
@@ -199,7 +199,7 @@ fn a_driver_that_hangs_holds_up_no_other_pod_no_removal_and_no_shutdown() {
 }
 
 #[test]
-fn a_killed_agent_asks_nobody_for_what_is_done_and_a_new_boot_does_it_again() {
+fn mounts_are_reused_after_restart_and_redone_after_reboot() {
     let (machine, disks) = node(json!({}));
     let (first, agent) = start(&machine);
     first.block_on(run(&machine, &agent, "a", claiming("x")));
@@ -224,7 +224,7 @@ fn a_killed_agent_asks_nobody_for_what_is_done_and_a_new_boot_does_it_again() {
 }
 
 #[test]
-fn an_agent_that_is_killed_in_any_call_undoes_all_from_its_record() {
+fn interrupted_driver_call_is_undone_from_the_record() {
     for (call, undone) in [
         ("stage x", &["unstage x"][..]),
         ("publish x", &["unpublish x", "unstage x"]),
@@ -255,7 +255,7 @@ fn an_agent_that_is_killed_in_any_call_undoes_all_from_its_record() {
 }
 
 #[test]
-fn a_block_volume_is_a_device_in_its_container_and_grows_while_that_runs() {
+fn block_volume_appears_as_device_and_expands_online() {
     let (machine, disks) = node(json!({"volumeMode": "Block"}));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
@@ -278,7 +278,7 @@ fn a_block_volume_is_a_device_in_its_container_and_grows_while_that_runs() {
 }
 
 #[test]
-fn a_folder_of_the_machine_is_bound_measured_and_left_with_its_files() {
+fn host_path_pv_is_mounted_measured_and_keeps_its_files() {
     in_own_mounts(|| {
         let machine = Machine::new();
         let source = json!({"path": machine.path("disk"), "type": "DirectoryOrCreate"});
@@ -300,7 +300,7 @@ fn a_folder_of_the_machine_is_bound_measured_and_left_with_its_files() {
 }
 
 #[test]
-fn a_fenced_volume_ends_its_pods_for_good_and_no_others() {
+fn fencing_permanently_terminates_only_the_volumes_pods() {
     let (machine, disks) = node(json!({}));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {

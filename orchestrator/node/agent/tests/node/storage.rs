@@ -1,4 +1,4 @@
-//! The objects of storage, in an API that keeps them and tells the agent of each change.
+//! Fake storage API that holds objects in memory and notifies the agent of changes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,14 +20,14 @@ struct Inner {
     is_down: bool,
 }
 
-/// Claims are of the namespace `ns`.
+/// PVCs are in the namespace `ns`.
 fn key(resource: GroupResource, name: &str) -> ObjectKey {
     let namespace = if resource == resources::PERSISTENT_VOLUME_CLAIMS { "ns" } else { "" };
     ObjectKey::new(resource, namespace, name)
 }
 
 impl Storage {
-    /// Tells this agent of changes from now on, and registers its node if that is new.
+    /// Subscribes the agent to changes, and registers its Node if missing.
     pub(crate) fn tell(&self, agent: &Agent) {
         let ((listener, mut keys), agent) = (mpsc::unbounded_channel(), agent.clone());
         self.inner().listener = Some(listener);
@@ -47,7 +47,7 @@ impl Storage {
         self.view(&key(resource, name)).unwrap_or_default()
     }
 
-    /// Changes an object, or makes it. Its uid is its name.
+    /// Updates or creates an object. Its UID equals its name.
     pub(crate) fn change(&self, resource: GroupResource, name: &str, how: impl FnOnce(&mut Value)) {
         let (key, mut inner) = (key(resource, name), self.inner());
         let new = json!({"metadata": {"namespace": key.namespace, "name": name, "uid": name}});
@@ -56,7 +56,7 @@ impl Storage {
         inner.put(key, object);
     }
 
-    /// Makes a claim of 1 GiB and a volume with this spec, both of one name and bound to each other.
+    /// Creates a 1 GiB PVC bound to a PV with the same name and this spec.
     pub(crate) fn bind(&self, name: &str, mut spec: Value) {
         spec["claimRef"] = json!({"uid": name});
         spec["capacity"] = json!({"storage": "1Gi"});
@@ -67,7 +67,7 @@ impl Storage {
         });
     }
 
-    /// Lets the node open these volumes of a driver, and no others.
+    /// Sets the Node's `volumesAttached` to exactly these volumes.
     pub(crate) fn give(&self, driver: &str, handles: &[&str]) {
         let entry = |handle| json!({"name": format!("kubernetes.io/csi/{driver}^{handle}")});
         let attached = handles.iter().map(entry).collect();

@@ -1,4 +1,4 @@
-//! Backups: every machine holds volumes and perhaps a spare of the state, and voters take and restore them.
+//! Backup service startup. Every machine serves its volumes and may hold a copy of the cluster state. Voters take and restore backups.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use super::{NodeContext, STATE, VoterParts};
 use crate::machine_api::local::BackupSessionFn;
 
 impl NodeContext {
-    /// This machine's part. A spare that it has is offered from now on, whether a voter is heard or not.
+    /// Starts this machine's backup agent. A stored state copy is served even if no voter is reachable.
     pub(super) fn start_holder(&self) -> Box<BackupSessionFn> {
         let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
         let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), spare });
         Box::new(move || holder.connect())
     }
 
-    /// A voter's part.
+    /// Starts the voter's backup service.
     pub(super) fn start_backups(
         &self,
         voter: &VoterParts,

@@ -1,4 +1,4 @@
-//! Ranges of addresses: what follows from the config, and from the node's place in the cluster.
+//! Pod and Service CIDRs, derived from the machine config and the node's pod CIDR.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,17 +11,17 @@ use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
 use podium_types::kinds::podium::pod_network::NODE_PREFIX;
 
-/// The cluster's DNS is the tenth address of services.
+/// The cluster DNS uses the tenth address of the Service CIDR.
 const DNS_OFFSET: u32 = 10;
 
-/// Addresses that follow from the config, and from the node's place in the cluster.
+/// CIDRs and well-known addresses of this node.
 #[derive(Clone, Copy)]
 pub(super) struct Ranges {
     pub(super) node_pods: Cidr,
-    /// What the pod network is at least: the store says whether it is more.
+    /// The minimum cluster pod CIDR. The store may specify a larger one.
     pub(super) cluster_pods: Cidr,
     pub(super) services: Cidr,
-    /// The node's own address among its pods.
+    /// The node's own address in its pod CIDR.
     pub(super) node: Ipv4Addr,
     pub(super) kubernetes: Ipv4Addr,
     pub(super) dns: Ipv4Addr,
@@ -31,7 +31,7 @@ impl Ranges {
     pub(super) fn new(config: &MachineConfig, node_pods: Cidr) -> anyhow::Result<Self> {
         let services = config.cluster.service_cidr.network();
         let (pods_first, services_first) = (
-            first(node_pods, "the node's pod addresses")?,
+            first(node_pods, "the node's pod CIDR")?,
             first(services, "cluster.serviceCIDR")?,
         );
         Ok(Self {
@@ -44,14 +44,14 @@ impl Ranges {
         })
     }
 
-    /// What the data path is made for at first.
+    /// The initial IPv4 configuration of the data path.
     pub(super) fn ipv4(self) -> FamilyConfig {
         let Self { node_pods, cluster_pods, services, dns, .. } = self;
         FamilyConfig { node_pods, cluster_pods, services, dns: Some(dns.into()) }
     }
 }
 
-/// The smallest network that holds the config's and the node's part. A node that has got its part from a larger one knows so much.
+/// The smallest network that contains both the configured CIDR and the node's CIDR, which may come from an expanded range.
 fn around(first: Cidr, part: Cidr) -> Cidr {
     let lengths = (0..=first.prefix_length).rev();
     let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());
@@ -65,7 +65,7 @@ fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
     }
 }
 
-/// What the API hands out of the config's ranges, how many objects it takes, and what pods may ask for.
+/// API server settings from the machine config: allocation ranges, storage quota and Pod Security level.
 pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<PipelineConfig> {
     let (pods, services) =
         (config.cluster.pod_cidr.network(), config.cluster.service_cidr.network());

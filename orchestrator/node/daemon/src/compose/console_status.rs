@@ -1,4 +1,4 @@
-//! What the console says of the node.
+//! Node status reporting for the console.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use tokio::sync::watch;
 
 use super::API_PORT;
 
-/// What the node's parts say of it.
+/// Status published by the node's components.
 pub(super) struct ReportedState {
-    /// Its name, once it is known.
+    /// The node name, once known.
     pub(super) name: watch::Sender<String>,
-    /// Why it has no place in its cluster, …
+    /// The reason why the node has not joined its cluster, if any.
     pub(super) no_place: watch::Sender<Option<String>>,
-    /// …what keeps the cluster from serving, …
+    /// The reason why the cluster is unavailable, if any.
     pub(super) trouble: watch::Sender<Option<String>>,
-    /// …and that no voter answers: a line each, or none.
+    /// A message if no voter is reachable.
     pub(super) cut_off: watch::Sender<Option<String>>,
-    /// Whether its Node is in the API.
+    /// Whether the Node object is registered.
     pub(super) registered: watch::Sender<bool>,
-    /// Where it is looked at whether they do their work.
+    /// The components' health check.
     pub(super) checkup: Arc<HealthCheck>,
 }
 
 impl ReportedState {
-    /// Begins to tell PID 1 how the node is: from the first moment, as one that says nothing is taken for one that hangs.
+    /// Starts reporting to PID 1. Must be called early, because PID 1 treats a silent node as hung.
     pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
         let (checkup, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
         let (look, health) = watch::channel(Health::default());
@@ -52,21 +52,21 @@ impl ReportedState {
     }
 }
 
-/// Tells PID 1, and so the console, whether the node serves, and if not what is waited for.
+/// Reports the node's readiness, or what it is waiting for, to PID 1 for the console.
 struct Reporter {
     name: watch::Receiver<String>,
     addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Lines on what is not well, the most telling first.
+    /// Problem messages, most significant first.
     troubles: [watch::Receiver<Option<String>>; 3],
     is_registered: watch::Receiver<bool>,
-    /// Comes with every look: a node that says nothing any more hangs.
+    /// Updated on every health check, so that missing reports indicate a hang.
     health: watch::Receiver<Health>,
     checkup: Arc<HealthCheck>,
     started: Instant,
 }
 
 impl Reporter {
-    /// Reports every change and every look; returns when there is nobody left whose word would change.
+    /// Reports every change and health check. Returns when all senders are dropped.
     async fn run(mut self) {
         let mut was_ready = false;
         loop {
@@ -83,7 +83,7 @@ impl Reporter {
             }
             let address = self.addresses.borrow().first().copied();
             let url = address.map(|it| format!("https://{}", SocketAddr::new(it, API_PORT)));
-            let message = trouble.or(url.filter(|_| ready)).unwrap_or_else(|| "it starts".into());
+            let message = trouble.or(url.filter(|_| ready)).unwrap_or_else(|| "starting".into());
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
             let (role, missing) = standing(&self.checkup).unwrap_or_default();
@@ -101,13 +101,13 @@ impl Reporter {
     }
 }
 
-/// What this machine is of the cluster, and the voters that are not Ready. Workers may be thousands, and none is missed by all.
+/// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is essential.
 fn standing(checkup: &HealthCheck) -> Option<(String, Vec<String>)> {
     let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
     let view = parts.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
     let board = checkup.board.get()?;
-    // A worker is told no conditions of other nodes, but it beats to every voter.
+    // A worker does not receive other nodes' conditions, but it exchanges heartbeats with every voter.
     let is_there = |name: &str| match parts.mirror {
         Some(_) => board.silence_of(name) < board.timings().silence,
         None => podium_node_common::readiness::is_ready(&view, name),

@@ -1,4 +1,4 @@
-//! What machines say: this one's words are kept by others, theirs here, and the API has all of them.
+//! Crash log replication startup. Machines store each other's logs, and the API serves all of them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::machine_api::Machines;
 use crate::machine_api::local::{Metrics, StatsFn, TakeImage, ThisMachine};
 
 impl NodeContext {
-    /// Has others keep what this machine says. Returns what it keeps of others, and the machine itself, as it is asked.
+    /// Starts replicating this machine's log. Returns the stored peer logs and the local machine API.
     pub(super) fn start_recorder(
         &self,
         os: Arc<OsUpgrader>,
@@ -46,7 +46,7 @@ impl NodeContext {
         (Arc::new(copies), Arc::new(machine))
     }
 
-    /// All machines, as a voter's API asks them.
+    /// Access to all machines for a voter's API server.
     pub(super) fn machines(&self, local: Arc<dyn MachineStreams>) -> Arc<Machines> {
         Arc::new(Machines {
             name: self.name.clone(),

@@ -1,4 +1,4 @@
-//! Ingresses and Gateways, and on a voter the kinds that come with the image.
+//! Startup of the Ingress and Gateway controller and, on a voter, of the built-in objects.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::NodeContext;
 use crate::builtin_objects;
 
 impl NodeContext {
-    /// Before the service table is first programmed: from now on a pod that ends waits for the gateway too.
+    /// Must run before the service table is first programmed, so that terminating pods also wait for the gateway to drain.
     pub(super) fn start_gateway(&self, progress: &Arc<DrainProgress>) {
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());

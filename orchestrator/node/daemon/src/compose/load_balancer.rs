@@ -1,4 +1,4 @@
-//! Addresses of pools on this machine, and the names by which its API is reached.
+//! Startup of load balancer address announcements, and the additional names of the API server.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::{CLOSING, NodeContext};
 
 impl NodeContext {
-    /// Announces what this node is chosen for. Gives what waits, when the machine ends, until others have taken over.
+    /// Announces the addresses assigned to this node. The returned future waits at shutdown until other nodes take them over.
     pub(super) fn start_announcer(
         &self,
         board: Arc<HeartbeatTable>,
@@ -28,12 +28,12 @@ impl NodeContext {
         };
         tokio::spawn(announcer.run());
         async move {
-            // If nobody has by then, they do when the machine is missed.
+            // After a timeout, other nodes take over once they detect that this machine is down.
             let _ = tokio::time::timeout(CLOSING, is_chosen.wait_for(|chosen| !chosen)).await;
         }
     }
 
-    /// These names, with those of the config and the addresses that pools have for the API.
+    /// Extends the server names with the configured API names and the API's load balancer addresses.
     pub(super) fn with_api_names(
         &self,
         mut own: watch::Receiver<ServerNames>,

@@ -1,4 +1,4 @@
-//! A machine's way into its cluster: with a replica and the API, or following some voter.
+//! Role-specific startup: a voter runs a store replica and the API server, and a worker watches a voter.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,24 +30,24 @@ use tokio::sync::watch;
 use super::cidrs::pipeline_config;
 use super::{RestartSender, STATE};
 
-/// What a machine is of the cluster.
+/// A machine's handles to its cluster.
 pub(super) struct Membership {
     pub(super) state: Arc<dyn StoreHandle>,
-    /// The same on a worker.
+    /// On a worker, the watch cache that backs `state`.
     pub(super) mirror: Option<WatchCache>,
     pub(super) client: SharedClient,
-    /// What the API's servers and tokens are known by.
+    /// The public keys that verify API servers and tokens.
     pub(super) published: watch::Receiver<PublishedKeys>,
     pub(super) directory: watch::Receiver<MachineDirectory>,
     pub(super) voter: Option<VoterParts>,
     pub(super) node_pods: Cidr,
 }
 
-/// What only a machine with a replica has.
+/// Components that only exist on a machine with a store replica.
 pub(super) struct VoterParts {
     pub(super) store: Arc<RaftStore>,
     pub(super) pipeline: Pipeline,
-    /// How the pipeline calls servers of others.
+    /// The request pipeline's client for webhooks and other external servers.
     pub(super) https: Arc<HttpsClient>,
     pub(super) authority: Arc<CertificateAuthority>,
     pub(super) aggregator: Arc<Aggregator>,
@@ -56,7 +56,7 @@ pub(super) struct VoterParts {
 }
 
 impl VoterParts {
-    /// Makes the servers of APIServices a part of this one, once pods can be reached.
+    /// Enables API aggregation for APIServices. Call once pods are reachable.
     pub(super) fn aggregate(&self, server: &Server) {
         server.aggregate_by(Arc::clone(&self.aggregator));
         let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
@@ -66,12 +66,12 @@ impl VoterParts {
 
 pub(super) fn any_voter(cluster: &Cluster) -> AnyVoter {
     let (way, voters) = (Arc::clone(&cluster.uplink), cluster.voters.clone());
-    // So that not all follow the same.
+    // Spread machines across the voters.
     let first = cluster.identity.key.fingerprint().0[0];
     AnyVoter { way, voters, turn: AtomicUsize::new(first.into()) }
 }
 
-/// A machine with a replica: it has the API, and gives itself its place.
+/// Sets up a machine with a store replica. It runs the API server and admits itself.
 pub(super) async fn voter(
     config: &MachineConfig,
     name: &str,
@@ -115,7 +115,7 @@ pub(super) async fn voter(
         voters: cluster.voters.clone(),
         in_cloud,
     };
-    // Nobody else sets it.
+    // Only set here, so this cannot fail.
     let _ = cluster.former.join_handler.set(Arc::new(admission));
     let place = JoinResponse {
         cluster: cluster.id,
@@ -136,7 +136,7 @@ pub(super) async fn voter(
     Ok(Membership { state, mirror: None, client, published, directory, voter, node_pods })
 }
 
-/// A machine without: it follows its share of the state from some voter, and calls some voter.
+/// Sets up a worker, which uses any voter for its node-scoped watch and API calls.
 pub(super) fn worker(
     name: &str,
     cluster: &Cluster,
@@ -176,7 +176,7 @@ pub(super) fn worker(
     })
 }
 
-/// Once the state is there: the authority may be another than when this machine joined.
+/// Runs credential renewal after the initial sync, because the CA may have rotated since this machine joined.
 async fn keep_credential(
     name: String,
     at_first: PublishedKeys,

@@ -1,4 +1,4 @@
-//! Blank machines on this one's network, if its config says so.
+//! Startup of the network boot server for blank machines, if configured.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use podium_membership::netboot::Netboot;
 use super::NodeContext;
 
 impl NodeContext {
-    /// Every node can boot them. To let one in takes a voter, who may write Machines.
+    /// Any node can serve network boot. Admitting a machine requires a voter, which may write Machines.
     pub(super) fn start_netboot(&self) {
         if self.config.netboot.is_none() {
             return;
@@ -19,7 +19,7 @@ impl NodeContext {
         };
         tokio::spawn(async move {
             if let Err(error) = netboot.run().await {
-                tracing::error!("this machine boots no others: {error:#}");
+                tracing::error!("the network boot server failed: {error:#}");
             }
         });
     }

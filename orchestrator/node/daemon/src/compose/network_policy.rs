@@ -1,4 +1,4 @@
-//! The node's filter, between the agent and the pod network.
+//! Startup of NetworkPolicy enforcement, which sits between the agent and the pod network.
 
 use std::sync::{Arc, PoisonError};
 
@@ -9,7 +9,7 @@ use podium_node_network::pod_network::Network;
 use super::{API_PORT, NodeContext};
 
 impl NodeContext {
-    /// Starts the filter; pods join the network through what this gives.
+    /// Starts NetworkPolicy enforcement. Pods must attach through the returned network.
     pub(super) fn start_filter(
         &self,
         network: Network,
@@ -24,6 +24,6 @@ impl NodeContext {
             overlay: self.overlay.clone(),
             api_port: API_PORT,
         };
-        Ok(PolicyPodNetwork::start(network, attached.context("look for pods' links")?, following))
+        Ok(PolicyPodNetwork::start(network, attached.context("cannot list pod network interfaces")?, following))
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster's keys on a voter: its API's TLS, the orders to replace them, and that whoever leads tells everybody.
+//! PKI startup on a voter: API server TLS, key rotation requests, and CA publication by the leader.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::membership::VoterParts;
 use crate::leader_environment::NodeLeaderEnv;
 
 impl NodeContext {
-    /// Runs the controllers whenever this member leads, and takes the turns of keys.
+    /// Runs the controllers whenever this member is the leader, and drives key rotation.
     pub(super) fn lead(
         &self,
         voter: &VoterParts,
@@ -26,7 +26,7 @@ impl NodeContext {
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
             loop {
-                // Controllers begin anew with another authority, as they do with other servers.
+                // Controllers restart when the CA changes, as they do when the API server addresses change.
                 let changed = authority.changed();
                 leading.settings.root_ca_pem = authority.pem();
                 let lead = || podium_control_plane::run_controllers(leading.clone(), here.clone());
@@ -38,7 +38,7 @@ impl NodeContext {
         });
     }
 
-    /// The TLS of a server, which takes orders about keys from now on.
+    /// Builds the API server's TLS acceptor and enables its key rotation handler.
     pub(super) fn secure(
         &self,
         voter: &VoterParts,

@@ -1,4 +1,4 @@
-//! How the node's pods are reached: its data path, the ways to other nodes, and its own addresses as they change.
+//! Pod network startup: the data path, the overlay, and tracking of the node's addresses.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::NodeContext;
 use super::cidrs::Ranges;
 
-/// What pods' links start from, less what the overlay adds; they follow the machine's link when it is looked at.
+/// The initial pod MTU before overlay overhead. Adjusted later to match the machine's interface.
 const ETHERNET_MTU_BYTES: u32 = 1500;
 
 pub(super) fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::Result<Dataplane> {
@@ -22,23 +22,23 @@ pub(super) fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::R
         families: vec![ranges.ipv4()],
         mtu_bytes: ETHERNET_MTU_BYTES.saturating_sub(overhead),
     };
-    Dataplane::open(config).context("prepare the data path")
+    Dataplane::open(config).context("cannot set up the data path")
 }
 
-/// What pods are told of the machine's addresses: the first of each family.
+/// The host IPs reported to pods: the first address of each family.
 pub(super) fn for_pods(all: &[IpAddr]) -> Vec<IpAddr> {
     let first = |ipv4: bool| all.iter().copied().find(|address| address.is_ipv4() == ipv4);
     [true, false].into_iter().filter_map(first).collect()
 }
 
 impl NodeContext {
-    /// Keeps the ways to other nodes' pods, and tells this node's pods where it is. The receiver says whether the kernel has what that takes.
+    /// Starts the overlay and keeps the pods' host IPs current. The receiver reports whether the overlay is set up in the kernel.
     pub(super) fn start_paths(&self, agent: Agent) -> watch::Receiver<bool> {
         let mut addresses = self.machine.addresses.clone();
         tokio::spawn(async move {
             loop {
                 let now = for_pods(&addresses.borrow_and_update());
-                // Between two leases the last address is the best answer.
+                // Keep the last address between DHCP leases.
                 if !now.is_empty() {
                     agent.move_to(now);
                 }

@@ -1,4 +1,4 @@
-//! Where the node looks for what is wrong with its machine.
+//! Startup of the node problem detector.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{NodeContext, STATE};
 
 impl NodeContext {
-    /// Looks from now on; the receivers have what is found, and the largest packet that passes while that is a finding.
+    /// Starts the problem detector. The receivers report the current problems and, during an MTU problem, the path MTU.
     pub(super) fn start_symptoms(
         &self,
         agent: Agent,
@@ -21,7 +21,7 @@ impl NodeContext {
         let factor = self.config.timings.factor.max(1);
         let partition = match &self.machine_status.state {
             StateStatus::Mounted { device, .. } => device.clone(),
-            // No node is started then.
+            // The node does not start unless STATE is mounted.
             _ => String::new(),
         };
         let symptoms = ProblemDetector {
@@ -39,7 +39,7 @@ impl NodeContext {
             agent,
             store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };
-        // From the first report on: a machine that seemed well for a moment could be given a seat in it.
+        // Include a recorded disk failure in the first report, or the machine could briefly look healthy and become a voter.
         let now = Instant::now();
         let noted = DiskFailureState::open(failing_disk::NOTE.into(), now).see(None, now);
         let (found, findings) = watch::channel(Vec::from_iter(noted));

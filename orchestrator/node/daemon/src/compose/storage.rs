@@ -1,4 +1,4 @@
-//! The drivers of volumes that are part of the node.
+//! Startup of the built-in volume drivers.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -14,7 +14,7 @@ use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 
 use super::NodeContext;
 
-/// The disks of this machine. Touches nothing.
+/// Creates the handle for this machine's disks without accessing them.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
     Arc::new(Disks::new(Layout {
@@ -27,7 +27,7 @@ pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
 }
 
 impl NodeContext {
-    /// Gives the drivers for the agent, and what starts their own work once there is one.
+    /// Returns the drivers for the agent, and a closure that starts their background tasks once the agent exists.
     pub(super) fn disks(&self) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
         let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));

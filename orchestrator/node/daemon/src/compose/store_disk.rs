@@ -1,4 +1,4 @@
-//! What a member does about the disk below its store: it changes keys, and steps back when the disk is dying.
+//! Store disk management on a voter: encryption key rotation, and stepping down when the disk fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +17,12 @@ use super::membership::any_voter;
 use super::{NodeContext, hand_over};
 use crate::store_key_rotation::StoreKeyRotator;
 
-/// For telling another voter: long enough for them to elect a leader first.
+/// Timeout for notifying another voter. Allows for a leader election first.
 const TELLING: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 
 impl NodeContext {
-    /// Looks after the store's key from now on, if there is a store here; the receiver has what the Machine says of it.
+    /// Starts store key rotation if this machine has a store. The receiver reports the key status for the Machine.
     pub(super) fn start_rotator(&self, os: &OsUpgrader) -> watch::Receiver<Option<StoreKey>> {
         let Some(voter) = &self.voter else { return watch::channel(None).1 };
         let rotator = StoreKeyRotator {
@@ -39,8 +39,8 @@ impl NodeContext {
         told
     }
 
-    /// A member whose disk is dying may be unable to write that down, and while it leads so may all others. So it lets another lead
-    /// unasked, and says it through them; also as its last words, when the disk has stopped its store.
+    /// Transfers leadership and reports through other voters when the disk is failing, including just before exit if the store has stopped.
+    /// A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
     pub(super) fn step_back_when_failing(&self, mut findings: watch::Receiver<Vec<NodeProblem>>) {
         let Some(voter) = &self.voter else { return };
         let others = Arc::new(OtherVoters {
@@ -49,7 +49,7 @@ impl NodeContext {
             patience: TELLING.saturating_mul(self.config.timings.factor.max(1)),
         });
         let (store, told) = (Arc::clone(&voter.store), Arc::clone(&others));
-        // Nobody else sets it.
+        // Only set here, so this cannot fail.
         let _ = self.cluster.farewell.set(Box::new(move || {
             let (others, finding) = (Arc::clone(&told), store.disk_failure());
             let is_alone = store.status().membership.members.len() < 2;
@@ -66,7 +66,7 @@ impl NodeContext {
         let store = Arc::clone(&voter.store);
         tokio::spawn(async move {
             let mut was_failing = false;
-            // What an earlier program has noted is there from the start.
+            // Also handle a failure that an earlier process recorded.
             findings.mark_changed();
             while findings.changed().await.is_ok() {
                 let is_it = |it: &&NodeProblem| it.condition == failing_disk::CONDITION;
@@ -84,7 +84,7 @@ impl NodeContext {
 /// The other voters.
 struct OtherVoters {
     client: RemoteClient,
-    /// Of this machine.
+    /// This machine's name.
     name: String,
     patience: Duration,
 }
@@ -97,7 +97,7 @@ impl OtherVoters {
             }
         };
         if timeout(self.patience, told).await.is_err() {
-            tracing::warn!("no other voter could be told that {}", finding.message);
+            tracing::warn!("no other voter could be notified of the disk failure: {}", finding.message);
         }
     }
 }

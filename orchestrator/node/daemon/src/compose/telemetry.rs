@@ -1,4 +1,4 @@
-//! What this machine tells of itself: its pages for Prometheus, and the shipper of its logs.
+//! Telemetry startup: Prometheus endpoints and the log exporter.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use podium_uplink::endpoint_draining::DrainProgress;
 use super::{NodeContext, STATE};
 
 impl NodeContext {
-    /// Sends logs whenever somebody wants them; gives the pages.
+    /// Starts the log exporter, which is idle until configured, and returns the metrics endpoints.
     pub(super) fn start_telemetry(
         &self,
         agent: Agent,

@@ -1,4 +1,4 @@
-//! The machine's version: what tells whether it may stay, and what gets another.
+//! Startup of OS upgrades and of the health checks that confirm a new version.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::{API_PORT, NodeContext, STATE};
 
 impl NodeContext {
-    /// What tells whether this node serves.
+    /// The inputs of the node's self-check.
     pub(super) fn to_look_at(
         &self,
         progress: &Arc<DrainProgress>,
@@ -33,7 +33,7 @@ impl NodeContext {
         }
     }
 
-    /// Follows the order for the version that this machine should have; on a voter also the channel of new ones.
+    /// Starts reconciling this machine's desired OS version. A voter also polls the release channel.
     pub(super) fn start_os(
         &self,
         images: Images,

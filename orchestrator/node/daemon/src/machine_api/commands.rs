@@ -1,4 +1,5 @@
-//! What an administrator wants of this machine. PID 1 decides and does it; the node adds what only it can see.
+//! Administrative machine commands: config changes, reset, reboot and shutdown. PID 1 validates and executes them, and the node adds the
+//! information that only it has.
 
 use std::io;
 use std::path::Path;
@@ -13,12 +14,13 @@ use serde_json::{Value, json};
 
 use super::connectivity;
 
-/// Has the id of the boot in which the images were to be forgotten. Its pods stand on them, so it is done in the next one.
+/// Marker file with the ID of the boot in which an image wipe was requested. Running pods use the images, so the wipe happens on the next
+/// boot.
 const FORGET_IMAGES: &str = "/var/lib/podium/machine/forget-images";
-/// For the pods, before that.
+/// The pods' grace period before a reboot or shutdown.
 const GRACE: Duration = Duration::from_secs(90);
 
-/// The answer is what the API gives.
+/// Executes a command and returns the API response body.
 pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
     let request = match order {
         MachineCommand::ShowConfig => return show().await,
@@ -27,9 +29,9 @@ pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
             return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
         }
         MachineCommand::ShowImages | MachineCommand::UnloadImage { .. } => {
-            bail!("PID 1 knows no images")
+            bail!("image commands are not handled by PID 1")
         }
-        MachineCommand::ShowDrops => bail!("PID 1 knows no filter"),
+        MachineCommand::ShowDrops => bail!("dropped-packet queries are not handled by PID 1"),
         MachineCommand::KeepConfig { digest } => Request::KeepConfig { digest },
         MachineCommand::Reset { what } => match what.as_str() {
             "state" => Request::Reset(WipeScope::State),
@@ -54,7 +56,7 @@ fn shutdown(kind: ShutdownKind) -> Request {
     Request::Shutdown { kind, reason: "requested through the API".to_owned(), grace: GRACE }
 }
 
-/// A node runs with one config: another one in force ends it.
+/// Returns the config and its connectivity check results. The node process restarts whenever the active config changes.
 async fn show() -> anyhow::Result<Value> {
     let (config, status) = init_client::introduce().await?;
     let text = ask(Client::config_text).await?;
@@ -72,7 +74,7 @@ async fn show() -> anyhow::Result<Value> {
     }))
 }
 
-/// Removes the folder of the images, if that was asked for in another boot than this one.
+/// Removes the image directory if a wipe was requested in an earlier boot.
 pub(crate) fn forget_images(folder: &Path, boot: &str) -> io::Result<()> {
     if atomic_file::read(Path::new(FORGET_IMAGES))?.is_none_or(|asked| asked == boot.as_bytes()) {
         return Ok(());

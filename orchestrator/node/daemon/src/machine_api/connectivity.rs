@@ -1,4 +1,5 @@
-//! What a machine does not reach with its config. A cluster on one Ethernet would not miss any of it before the next pod wants an image.
+//! Connectivity checks for a machine config: router, DNS, proxy and registry mirrors. A cluster on one Ethernet segment would otherwise
+//! only notice a failure at the next image pull.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -14,12 +15,12 @@ use podium_tls::TrustStore;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
-/// What answers at all has done so by then, also under emulation.
+/// Timeout per check, sufficient even under emulation.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Who serves the root (RFC 1035, 4.1). Whatever is answered shows that somebody is there.
+/// A DNS query for the root NS records (RFC 1035, 4.1). Any response proves reachability.
 const QUESTION: [u8; 17] = [0x50, 0x6f, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 
-/// Why not, by what it is. The names are the same under any config, so that two can be compared.
+/// Returns the errors of failed checks, keyed by check name. Names do not depend on the config, so results can be compared across configs.
 pub(super) async fn lacks(
     config: &MachineConfig,
     network: &NetworkStatus,
@@ -34,16 +35,16 @@ pub(super) async fn lacks(
         looks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
     }
     let looks = looks.into_iter().map(|(name, look)| async {
-        let seen = timeout(PATIENCE, look).await.context("it does not answer").flatten();
+        let seen = timeout(PATIENCE, look).await.context("timed out").flatten();
         seen.err().map(|error| (name, format!("{error:#}")))
     });
     join_all(looks).await.into_iter().flatten().collect()
 }
 
-/// A router need answer nothing but who has its address. Of IPv6 that is not looked at.
+/// Checks the router with ARP, the only protocol that it must answer. IPv6 neighbour state is not checked.
 async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
     let address = address.context("there is no default route")?;
-    // To the port that discards, so that the kernel asks.
+    // Send to the discard port to trigger address resolution.
     to(address, 9).await?.send(&[]).await?;
     let is_known = |line: &str| {
         let mut words = line.split_whitespace();
@@ -56,7 +57,7 @@ async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
 }
 
 async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
-    ensure!(!servers.is_empty(), "there is none");
+    ensure!(!servers.is_empty(), "no nameserver is configured");
     let ask = async |server: IpAddr| {
         let socket = to(server, 53).await?;
         socket.send(&QUESTION).await?;
@@ -68,12 +69,12 @@ async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
 
 async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
     let url: reqwest::Url = proxy.url.parse()?;
-    let place = url.host_str().zip(url.port_or_known_default()).context("it has no host")?;
+    let place = url.host_str().zip(url.port_or_known_default()).context("the proxy URL has no host")?;
     TcpStream::connect(format!("{}:{}", place.0, place.1)).await?;
     Ok(())
 }
 
-/// Any answer will do: most want to know who asks.
+/// Checks a registry mirror. Any HTTP response counts, because most require authentication.
 async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
     let trust = match &mirror.ca_pem {
         _ if mirror.insecure_skip_verify => TrustStore::skip_verify(),

@@ -1,4 +1,4 @@
-//! `machines/<name>/containerimages`: images that an administrator puts on this machine out of an archive.
+//! The `machines/<name>/containerimages` subresource: imports container images from an uploaded archive.
 
 use podium_api::Status;
 use podium_api::machines::{ImageArchive, ImageBody, LoadedImage};
@@ -15,12 +15,12 @@ pub(super) async fn load(
     let offer = ArchiveUpload { bytes: archive.bytes, name, platform: Platform::host() };
     let loaded = images.load(offer, body).await.map_err(|error| match error {
         LoadError::Disk(error) => Status::internal(format!("{:#}", anyhow::Error::from(error))),
-        // It may quote the archive, and has to fit a frame.
+        // Truncate the message: it may quote the archive and must fit in a frame.
         refusal => Status::bad_request(format!("{:.1000}", refusal.to_string())),
     })?;
     let loaded: Vec<LoadedImage> = loaded.iter().map(told).collect();
     for image in &loaded {
-        tracing::info!(name = image.name, digest = image.digest, "an image is loaded");
+        tracing::info!(name = image.name, digest = image.digest, "image loaded");
     }
     Ok(loaded)
 }

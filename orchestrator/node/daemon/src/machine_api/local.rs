@@ -1,4 +1,4 @@
-//! This machine: its flight recorder, what PID 1 says of it, and its other slot.
+//! Machine API for the local machine: flight recorder logs, status from PID 1, and writes to the inactive boot slot.
 
 use std::fmt::Write as _;
 use std::future::ready;
@@ -27,39 +27,37 @@ use tokio::task::spawn_blocking;
 
 use super::{commands, image_import};
 
-/// Where the API of a voter has the files of the audit log. They stay when it votes no more.
+/// The audit log directory of a voter. The files remain after the voter is demoted.
 pub(crate) const AUDIT_FOLDER: &str = "/var/lib/podium/audit";
 
-/// Puts an image of so many bytes into the other slot, or says which checks it has failed.
+/// Writes an OS image of the given size to the inactive slot, or returns the failed checks.
 pub(crate) type TakeImage =
     dyn Fn(OsImage, u64, ImageBody) -> BoxFuture<'static, Result<(), Vec<OsRefusal>>> + Send + Sync;
 
-/// Says what the machine and its pods use.
+/// Returns the resource usage of the machine and its pods.
 pub(crate) type StatsFn =
     dyn Fn(StatsDetail) -> BoxFuture<'static, io::Result<Summary>> + Send + Sync;
 
-/// Writes one of its pages for Prometheus.
+/// Renders a Prometheus metrics endpoint.
 pub(crate) type Metrics =
     dyn Fn(MetricsEndpoint) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
 
-/// Begins a session about a backup.
+/// Opens a backup session.
 pub(crate) type BackupSessionFn = dyn Fn() -> Connection + Send + Sync;
 
-/// This machine.
+/// The machine API implementation for the local machine.
 pub(crate) struct ThisMachine {
-    /// Its name.
     pub(crate) name: String,
-    /// Its flight recorder, with what it keeps of others.
+    /// The flight recorder directory, which also holds replicated peer logs.
     pub(crate) recorder: PathBuf,
-    /// What happens to an image.
+    /// Handler for OS image uploads.
     pub(crate) take_image: Box<TakeImage>,
-    /// The images of its containers.
+    /// The container image store.
     pub(crate) images: Images,
-    /// Who measures it.
+    /// Source of resource usage.
     pub(crate) measure: Box<StatsFn>,
-    /// Who has its metrics.
     pub(crate) metrics: Box<Metrics>,
-    /// Its part in backups.
+    /// Opens a session with this machine's backup agent.
     pub(crate) hold: Box<BackupSessionFn>,
 }
 
@@ -165,11 +163,11 @@ impl MachineStreams for ThisMachine {
     }
 }
 
-/// What is shown of a boot at once.
+/// The recorded part of a boot's log, sent before any following starts.
 #[derive(Debug)]
 struct LogPage {
     text: String,
-    /// When its last line was said.
+    /// The timestamp of the last line.
     until: Option<Duration>,
 }
 
@@ -180,12 +178,12 @@ impl LogPage {
             false => flight_recorder::boots(&recorder.join(COPIES).join(machine)),
         };
         let back = usize::try_from(i64::from(options.boot).saturating_neg()).map_err(|_| {
-            "the last boot is 0, the one before it -1, and so on; there are none to come".to_owned()
+            "the boot number must not be positive: the latest boot is 0, the one before it -1, and so on".to_owned()
         })?;
         let boot = boots.get(back).ok_or_else(|| {
-            format!("{} boots of {machine} are kept, and that is not among them", boots.len())
+            format!("boot not found: only {} boots of {machine} are kept", boots.len())
         })?;
-        // Of others it is known only if they came back and told.
+        // A peer's shutdown cause is only known if the peer reported it after rebooting.
         let end = match own {
             true => (back > 0).then(|| boot.cause()),
             false => boot.evidence().end,
@@ -217,7 +215,7 @@ fn push(text: &mut String, lines: &[Line]) {
     }
 }
 
-/// What is said from now on.
+/// Streams new kernel log lines.
 fn follow(log: KernelLog, shown: Option<Duration>) -> BoxStream<'static, io::Result<Bytes>> {
     let parts = stream::try_unfold(log, move |mut log| async move {
         loop {
@@ -233,7 +231,7 @@ fn follow(log: KernelLog, shown: Option<Duration>) -> BoxStream<'static, io::Res
     parts.boxed()
 }
 
-/// Whoever may see how a machine is may not see its config, of which a problem can quote a value.
+/// Removes config values from validation errors. Permission to read the status does not include the config.
 fn without_secrets(mut status: MachineStatus) -> MachineStatus {
     for problem in &mut status.config.problems {
         problem.reason.truncate(rule(&problem.reason).len());
@@ -241,7 +239,7 @@ fn without_secrets(mut status: MachineStatus) -> MachineStatus {
     status
 }
 
-/// What must be, without what was found.
+/// Returns a validation message without the offending value.
 fn rule(reason: &str) -> &str {
     reason.split_once(", found ").map_or(reason, |(rule, _)| rule)
 }

@@ -1,5 +1,5 @@
-//! The user data of a cloud's machine, from the metadata service of that cloud. Which one it is, the firmware says: nobody is asked on
-//! other machines, where anybody could answer.
+//! Cloud instance metadata (IMDS) client for user data. The cloud is identified from DMI data. Other machines make no request, because any
+//! host could respond there.
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -7,18 +7,18 @@ use base64::engine::general_purpose::STANDARD;
 use podium_init::hardware::firmware_says;
 use podium_node_common::http_client;
 
-/// All of them are there.
+/// The metadata address of all supported clouds.
 pub(super) const ADDRESS: &str = "http://169.254.169.254";
-/// No cloud takes more than 256 KiB.
+/// No cloud allows more than 256 KiB of user data.
 const BYTES_MAX: usize = 512 << 10;
 
-/// A cloud's service.
+/// A cloud's metadata service.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Service {
-    /// What the firmware says, and a part of that.
+    /// The DMI field and the substring that identify the cloud.
     known_by: (&'static str, &'static str),
     path: &'static str,
-    /// By which it knows that no browser was tricked into asking.
+    /// The service's protection against request forgery.
     proof: AuthMethod,
     is_base64: bool,
 }
@@ -41,7 +41,7 @@ const fn plain(
 
 const SERVICES: [Service; 8] = [
     plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", AuthMethod::Token),
-    // Its older machines, on Xen: `4.11.amazon`.
+    // Older Xen-based EC2 instances: `4.11.amazon`.
     plain(("product_version", ".amazon"), "/latest/user-data", AuthMethod::Token),
     plain(
         ("product_name", "Google Compute Engine"),
@@ -49,7 +49,7 @@ const SERVICES: [Service; 8] = [
         AuthMethod::Header("Metadata-Flavor", "Google"),
     ),
     Service {
-        // Azure; Hyper-V elsewhere has another.
+        // Azure. Other Hyper-V hosts use a different asset tag.
         known_by: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
         path: "/metadata/instance/compute/userData?api-version=2021-01-01&format=text",
         proof: AuthMethod::Header("Metadata", "true"),
@@ -66,13 +66,13 @@ const SERVICES: [Service; 8] = [
     plain(("sys_vendor", "DigitalOcean"), "/metadata/v1/user-data", AuthMethod::None),
 ];
 
-/// That of the cloud which this machine is in.
+/// Detects the metadata service of this machine's cloud.
 pub(super) fn of_this_machine() -> Option<Service> {
     SERVICES.into_iter().find(|it| firmware_says(it.known_by.0).contains(it.known_by.1))
 }
 
 impl Service {
-    /// None if the machine was given none.
+    /// Fetches the user data. Returns `None` if the instance has none.
     pub(super) async fn user_data(
         self,
         client: &reqwest::Client,
@@ -86,7 +86,7 @@ impl Service {
                 let asked = client.put(format!("{address}/latest/api/token"));
                 let asked = asked.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
                 let token =
-                    http_client::body(asked, BYTES_MAX).await?.context("there is no token")?;
+                    http_client::body(asked, BYTES_MAX).await?.context("the metadata service returned no IMDSv2 token")?;
                 request.header("X-aws-ec2-metadata-token", token)
             }
         };
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// What the clouds' documents say of their services, as far as user data goes.
+    /// A fake metadata service that follows the clouds' user data documentation.
     fn answer(request: &str) -> (u16, &'static str) {
         let has = |header: &str| request.to_lowercase().contains(&format!("\r\n{header}"));
         match request.split(" HTTP").next().unwrap_or_default() {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn user_data_is_there_or_is_not_and_a_refusal_is_neither() {
+    async fn user_data_fetch_distinguishes_present_absent_and_denied() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = format!("http://{}", listener.local_addr().expect("an address"));
         tokio::spawn(async move {

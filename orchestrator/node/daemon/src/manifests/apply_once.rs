@@ -1,4 +1,4 @@
-//! A store under which one thing is made once: the transaction that makes it also takes its key away, and needs it.
+//! Store wrapper for exactly-once creation. The transaction that creates the object also requires and deletes its queue key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,11 +10,10 @@ use podium_store::{
     View, Watch,
 };
 
-/// See the module.
 pub(super) struct CreateOnceStore {
     store: Arc<dyn StoreHandle>,
     key: Arc<str>,
-    /// What a pipeline writes after the object itself (a quota's count) is as always.
+    /// Set once the object is created. Later writes, such as quota usage, pass through unchanged.
     made: AtomicBool,
 }
 
@@ -25,7 +24,7 @@ impl CreateOnceStore {
 
     fn with_key(&self, mut transaction: Transaction) -> Transaction {
         if !self.made.load(Ordering::Relaxed) {
-            // A limit of bytes has to stay the last guard.
+            // The size limit must remain the last guard.
             transaction.guards.insert(0, Guard::Exists(Arc::clone(&self.key)));
             transaction.operations.push(Operation::Delete { key: Arc::clone(&self.key) });
         }

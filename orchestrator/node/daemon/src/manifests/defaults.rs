@@ -1,4 +1,5 @@
-//! What every cluster gets once, and may change or delete afterwards: the classes `local` and `replicated`, and what is known of the built-in drivers.
+//! Default storage objects: the StorageClasses `local` and `replicated`, and CSIDrivers for the built-in drivers. They are created once,
+//! and users may change or delete them.
 
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
@@ -7,10 +8,10 @@ use serde_json::{Value, json};
 
 const LOCAL: &str = "local";
 const REPLICATED: &str = "replicated";
-/// With fewer, a replicated volume cannot go on without one of them.
+/// With fewer voters, a replicated volume cannot survive the loss of one.
 const VOTERS_TO_REPLICATE: usize = 3;
 
-/// The class that is to be the default of a cluster with so many voters. None if it has one, or its config has.
+/// The default StorageClass for a given voter count. `None` if the cluster or its config already has a default.
 pub(super) fn default_class<'a>(
     voters: usize,
     mut objects: impl Iterator<Item = &'a Value>,
@@ -19,19 +20,19 @@ pub(super) fn default_class<'a>(
     (!has_one).then_some(if voters >= VOTERS_TO_REPLICATE { REPLICATED } else { LOCAL })
 }
 
-/// What the config's own manifests have comes first.
+/// The objects for the `local` class and NFS. The config's manifests take precedence.
 pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
     let [driver, class, snapshots] = on_disks(LOCAL, LOCAL_DRIVER, default);
     let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
     beside(config, vec![driver, nfs, class, snapshots])
 }
 
-/// The same for the class `replicated`.
+/// The objects for the `replicated` class. The config's manifests take precedence.
 pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
     beside(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
 }
 
-/// A driver whose volumes are files on the machines' disks, its class, and its class of snapshots.
+/// The CSIDriver, StorageClass and VolumeSnapshotClass for a driver that stores volumes as files on node disks.
 fn on_disks(class: &str, driver: &str, default: Option<&str>) -> [Value; 3] {
     let spec = json!({"attachRequired": false, "storageCapacity": true, "fsGroupPolicy": "File"});
     let mut volumes = json!({
@@ -56,7 +57,7 @@ fn csi_driver(name: &str, spec: &Value) -> Value {
     json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": name}, "spec": spec})
 }
 
-/// Those of `ours` of which the config has none with the same name.
+/// Removes the objects that the config overrides by kind and name.
 fn beside(config: &[Value], mut ours: Vec<Value>) -> Vec<Value> {
     let same = |one: &Value, other: &Value| {
         one["kind"] == other["kind"] && object::name(one) == object::name(other)
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_voters_replicate_by_default_and_a_cluster_that_grows_keeps_its_class() {
+    fn default_class_is_replicated_with_three_voters_and_never_changes() {
         let defaults = |first: usize, then: usize| {
             let mut made = documents(&[], default_class(first, [].iter()));
             made.extend(replicated(&[], default_class(then, made.iter())));
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_config_has_the_last_word() {
+    fn config_manifests_override_defaults() {
         let metadata = json!({"name": "fast", "annotations": {storage::DEFAULT_CLASS: "true"}});
         let fast = json!({"kind": "StorageClass", "metadata": metadata});
         assert_eq!(default_class(3, [&fast].into_iter()), None);

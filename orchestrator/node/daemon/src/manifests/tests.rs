@@ -1,4 +1,4 @@
-//! Leaders that follow each other over one store.
+//! Bootstrap manifest tests with successive leaders on one store.
 
 use podium_api::bootstrap;
 use podium_api::client::LocalClient;
@@ -61,7 +61,7 @@ async fn formed(store: &EphemeralStore) -> ManifestInstaller {
     first
 }
 
-/// How many are left after so many rounds.
+/// Runs `count` rounds and returns the number of pending manifests.
 async fn rounds(leader: &ManifestInstaller, count: u32) -> usize {
     let mut left = 0;
     for attempt in 0..count {
@@ -71,7 +71,7 @@ async fn rounds(leader: &ManifestInstaller, count: u32) -> usize {
 }
 
 #[tokio::test]
-async fn an_application_is_made_whatever_the_order_and_with_defaults() {
+async fn manifests_are_created_in_any_order_with_defaults() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
     assert_eq!(rounds(&first, 1).await, 1, "the namespace came after what is in it");
@@ -84,10 +84,10 @@ async fn an_application_is_made_whatever_the_order_and_with_defaults() {
 }
 
 #[tokio::test]
-async fn what_was_deleted_is_not_made_again_by_the_next_leader() {
+async fn next_leader_does_not_recreate_deleted_objects() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
-    // It dies with one object left.
+    // The first leader dies with one object pending.
     assert_eq!(rounds(&first, 1).await, 1);
     let key = service();
     let target = first.pipeline.target(&key).expect("a target");
@@ -104,7 +104,7 @@ async fn what_was_deleted_is_not_made_again_by_the_next_leader() {
 }
 
 #[tokio::test]
-async fn an_object_appears_in_the_moment_in_which_its_manifest_goes() {
+async fn object_creation_and_dequeue_are_atomic() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
     assert_eq!(rounds(&first, 2).await, 0);
@@ -123,7 +123,7 @@ async fn an_object_appears_in_the_moment_in_which_its_manifest_goes() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_right_is_told_and_given_up() {
+async fn invalid_manifest_is_reported_and_dropped() {
     let store = EphemeralStore::default();
     let text = "
 apiVersion: v1
@@ -158,7 +158,7 @@ dat: {}
 }
 
 #[tokio::test]
-async fn a_custom_object_waits_for_its_definition() {
+async fn custom_resource_waits_for_its_crd() {
     let store = EphemeralStore::default();
     let text = "
 {apiVersion: example.org/v1, kind: Gadget, metadata: {name: one}}
@@ -179,7 +179,7 @@ spec:
 }
 
 #[tokio::test]
-async fn the_class_local_is_made_once_and_stays_deleted() {
+async fn local_storage_class_is_created_once_and_stays_deleted() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
     assert_eq!(first.round_of(STANDARD, 0).await.expect("a round"), 0);

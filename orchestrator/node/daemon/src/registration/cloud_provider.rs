@@ -1,19 +1,19 @@
-//! What a node tells a cloud's controller-manager, and leaves to it; as kubelet does with `--cloud-provider=external`.
+//! Support for a cloud-controller-manager, like the kubelet's `--cloud-provider=external`.
 //!
-//! The Node is made with a taint and without a `providerID` ([`podium_api::client::JoinRequest::node_spec`]). The cloud writes that,
-//! its labels and the addresses, and takes the taint away.
+//! The Node is created with a taint and without a `providerID` ([`podium_api::client::JoinRequest::node_spec`]). The cloud controller sets
+//! the ID, labels and addresses, and removes the taint.
 
 use std::net::IpAddr;
 
 use podium_types::object;
 use serde_json::{Value, json};
 
-/// Of the addresses that the cloud knows, this one is to be the node's first.
+/// Annotation that selects the node's primary address among those known to the cloud.
 const PROVIDED_ADDRESS: &str = "alpha.kubernetes.io/provided-node-ip";
-/// Written by a cloud that makes routes for pods.
+/// Set by a cloud's route controller.
 const ROUTES_CONDITION: &str = "NetworkUnavailable";
 
-/// Says in a Node which address the machine prefers; whether it did not.
+/// Annotates a Node with the machine's preferred address. Returns whether the Node changed.
 pub(super) fn provide(node: &mut Value, addresses: &[IpAddr]) -> bool {
     let first = addresses.first().map(ToString::to_string);
     let is_news = first.is_some() && object::annotation(node, PROVIDED_ADDRESS) != first.as_deref();
@@ -23,7 +23,7 @@ pub(super) fn provide(node: &mut Value, addresses: &[IpAddr]) -> bool {
     is_news
 }
 
-/// Keeps in the status that the node is about to write what is the cloud's.
+/// Copies the cloud-owned fields into the status that the node is about to write.
 pub(super) fn keep(present: &Value, status: &mut Value) {
     let addresses = object::list_at(present, &["status", "addresses"]);
     if present["spec"]["providerID"].is_string() && !addresses.is_empty() {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_cloud_has_written_stays() {
+    fn cloud_owned_status_fields_are_preserved() {
         let own = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.5"}], "conditions": [{"type": "Ready"}]});
         let written = |present: &Value| {
             let mut status = own.clone();

@@ -1,4 +1,4 @@
-//! The labels and taints that a node gives itself, by its hardware and its config.
+//! Self-assigned node labels and taints, from hardware and the machine config.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,9 @@ use podium_init::hardware;
 use podium_types::object;
 use serde_json::{Value, json};
 
-/// The names of the labels that the node has given itself: those go when they are not true any more, and others' stay.
+/// Annotation that lists the self-assigned labels, so that obsolete ones can be removed without touching other labels.
 const OWN: &str = "podium.dev/own-labels";
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct LabelsAndTaints {
     labels: BTreeMap<String, String>,
@@ -18,14 +17,14 @@ pub(crate) struct LabelsAndTaints {
 }
 
 impl LabelsAndTaints {
-    /// Of this machine.
+    /// The labels and taints for this machine.
     pub(crate) fn of(machine: &Machine) -> Self {
         let hardware = hardware::labels().into_iter().map(|name| (name, "true".to_owned()));
         let labels = hardware.chain(machine.labels.clone()).collect();
         Self { labels, taints: machine.taints.clone() }
     }
 
-    /// Whether the Node lacked any.
+    /// Applies the labels and taints. Returns whether the Node changed.
     pub(super) fn put_on(&self, node: &mut Value) -> bool {
         let before = node.clone();
         let had = object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
@@ -50,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_labels_come_and_go_and_what_others_have_put_there_stays() {
+    fn own_labels_are_synced_and_foreign_ones_are_kept() {
         let theirs = json!({"key": "theirs", "effect": "NoExecute"});
         let mut node =
             json!({"metadata": {"labels": {"theirs": "x"}}, "spec": {"taints": [theirs]}});

@@ -14,7 +14,7 @@ use podium_uplink::worker::{AuthenticatedNode, Dial, NodeService, RemoteClient, 
 use serde_json::json;
 use tokio::sync::watch;
 
-/// The way of the node `n1` to a voter.
+/// Connects node `n1` to a voter in memory.
 struct Voter(NodeService);
 
 impl Dial for Voter {
@@ -27,7 +27,7 @@ impl Dial for Voter {
 }
 
 #[tokio::test]
-async fn the_same_event_of_a_node_is_counted_up() {
+async fn repeated_node_event_increments_its_count() {
     let store = EphemeralStore::default();
     let authority = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
     let clock = Arc::new(SystemClock::default());

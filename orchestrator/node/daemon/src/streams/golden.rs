@@ -10,7 +10,7 @@ fn pod() -> Pod {
 }
 
 #[test]
-fn what_a_voter_asks_stays_as_it_is() {
+fn stream_request_encoding_is_stable() {
     let options = LogOptions {
         container: "c".to_owned(),
         follow: true,
@@ -52,7 +52,7 @@ fn what_a_voter_asks_stays_as_it_is() {
 }
 
 #[test]
-fn what_a_pods_node_says_stays_as_it_is() {
+fn stream_response_encoding_is_stable() {
     check(&StreamResponse::Open, b"\x00");
     check(&StreamResponse::Refused { code: 503, message: "m".to_owned() }, b"\x01\xf7\x03\x01m");
     let (name, digest) = ("a".to_owned(), "d".to_owned());

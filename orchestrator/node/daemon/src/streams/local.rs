@@ -1,4 +1,4 @@
-//! The API's view of containers' streams, as the agent has them.
+//! Adapter from the local agent's container streams to the API server's interface.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -136,7 +136,7 @@ fn joined(session: podium_agent::ExecSession) -> ExecSession {
     }
 }
 
-/// A program that cannot be executed ends like one that says so: clients see its message and its code.
+/// Builds a session for a command that could not be executed. The client sees the message and the exit code.
 fn failed(code: i32, message: String) -> ExecSession {
     let said = std::io::Cursor::new(format!("{message}\n").into_bytes());
     ExecSession {

@@ -1,4 +1,4 @@
-//! The containers of the whole cluster: this node's by its agent, others' by their nodes.
+//! Pod stream router: uses the agent for local pods and a peer session for pods on other nodes.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -16,20 +16,20 @@ use tokio_rustls::TlsStream;
 
 use super::remote;
 
-/// What the API of a voter asks.
+/// The pod stream backend of a voter's API server.
 pub(crate) struct PodStreamProxy {
     /// This node's name.
     pub(crate) name: String,
     /// The containers of this node.
     pub(crate) local: Arc<dyn PodStreams>,
-    /// The way to the others.
+    /// Connections to the other machines.
     pub(crate) peers: Arc<Peers>,
-    /// Their keys.
+    /// The other machines' identity keys.
     pub(crate) directory: watch::Receiver<MachineDirectory>,
 }
 
 impl PodStreamProxy {
-    /// The pod's node; `None` if it is this one, or if the pod has none yet, which the agent knows how to refuse.
+    /// The pod's node if it is remote. `None` for a local pod and for an unscheduled pod, which the agent rejects.
     fn elsewhere<'a>(&self, pod: &'a Value) -> Option<&'a str> {
         let node = pod.pointer("/spec/nodeName").and_then(Value::as_str)?;
         (!node.is_empty() && node != self.name).then_some(node)

@@ -1,4 +1,4 @@
-//! The API's side: a session with the pod's node, as the streams that the API knows.
+//! Client side of `podium-streams/1`. Adapts a session with another node to the API server's stream types.
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
@@ -27,12 +27,12 @@ use super::wire::{
 
 /// A machine's report is a few KiB.
 const REPORT_PARTS_MAX: usize = 8;
-/// What it uses is a KiB for each pod and each container; a config is no larger.
+/// Usage takes about 1 KiB per pod and per container. A config is no larger.
 const USAGE_PARTS_MAX: usize = 64;
-/// And fifteen objects.
+/// Limit on JSON objects and arrays in a response. Usage has about fifteen per pod and per container.
 const OBJECTS_MAX: usize = 20_000;
 
-/// A log of a pod on the node behind `session`.
+/// Streams a pod's log from the remote node.
 pub(crate) async fn logs(
     session: impl Session,
     pod: &Value,
@@ -48,7 +48,7 @@ pub(crate) async fn logs(
     Ok(parts(open_newer(session, ask).await?))
 }
 
-/// What the machine behind `session` has of a machine's words.
+/// Streams the log of `machine` as stored on the remote machine.
 pub(crate) async fn machine_log(
     session: impl Session,
     machine: &str,
@@ -58,7 +58,7 @@ pub(crate) async fn machine_log(
     Ok(parts(open_newer(session, ask).await?))
 }
 
-/// The audit log that the machine behind `session` has.
+/// Streams the remote machine's audit log.
 pub(crate) async fn machine_audit(
     session: impl Session,
     machine: &str,
@@ -68,7 +68,7 @@ pub(crate) async fn machine_audit(
     ))
 }
 
-/// A page of the machine behind `session` for Prometheus. It is passed on as it comes.
+/// Streams a Prometheus endpoint of the remote machine without buffering.
 pub(crate) async fn machine_metrics(
     session: impl Session,
     machine: &str,
@@ -80,13 +80,13 @@ pub(crate) async fn machine_metrics(
     ))
 }
 
-/// How the machine behind `session` is.
+/// Fetches the remote machine's status report.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
     let ask = StreamRequest::MachineReport { machine: machine.to_owned() };
     document(session, ask, REPORT_PARTS_MAX).await
 }
 
-/// What the machine behind `session` answers to an administrator.
+/// Sends an administrative command to the remote machine and returns the response.
 pub(crate) async fn machine_order(
     session: impl Session,
     machine: &str,
@@ -100,7 +100,7 @@ pub(crate) async fn machine_order(
     .await
 }
 
-/// What the machine behind `session` and its pods use.
+/// Fetches the resource usage of the remote machine and its pods.
 pub(crate) async fn machine_usage(
     session: impl Session,
     machine: &str,
@@ -121,14 +121,14 @@ async fn document<T: DeserializeOwned>(
 ) -> Result<T, Status> {
     let text = parts(open_newer(session, ask).await?).take(parts_max);
     let text: Vec<Bytes> = text.try_collect().await.map_err(Status::internal)?;
-    // Two bytes of text would become half a KiB here.
+    // Limit amplification: two bytes of JSON can decode to half a KiB.
     if text.iter().flatten().filter(|byte| b"{[".contains(byte)).count() > OBJECTS_MAX {
-        return Err(Status::internal("the machine's answer has too many parts"));
+        return Err(Status::internal("the machine's response has too many JSON objects"));
     }
     serde_json::from_slice(&text.concat()).map_err(Status::internal)
 }
 
-/// Hands an image to the machine behind `session`; it is in its slot then. What is refused without it is not read.
+/// Uploads an OS image to the remote machine's boot slot. The body is not read if the request is rejected up front.
 pub(crate) async fn machine_image(
     session: impl Session,
     machine: &str,
@@ -140,7 +140,7 @@ pub(crate) async fn machine_image(
     hand_over(session, ask, body).await?.accepted()
 }
 
-/// The same of an archive with images for its containers.
+/// Uploads a container image archive to the remote machine.
 pub(crate) async fn machine_archive(
     session: impl Session,
     machine: &str,
@@ -150,11 +150,11 @@ pub(crate) async fn machine_archive(
     let ask = StreamRequest::MachineArchive { machine: machine.to_owned(), archive };
     match hand_over(session, ask, body).await? {
         StreamResponse::Loaded(images) => Ok(images),
-        other => other.accepted().and(Err(Status::internal("the machine names no images"))),
+        other => other.accepted().and(Err(Status::internal("the machine's response does not list the loaded images"))),
     }
 }
 
-/// Sends a file if it is wanted, and gives the last answer.
+/// Uploads a file if the server requests it, and returns the final response.
 async fn hand_over(
     mut session: impl Session,
     ask: StreamRequest,
@@ -172,7 +172,7 @@ async fn hand_over(
                 Ok(part) => part,
                 Err(error) => return error,
             };
-            // Who has refused it reads no more, and says why.
+            // A server that rejects the upload stops reading and sends the reason.
             if outgoing.write_all(&part).await.is_err() {
                 break;
             }
@@ -182,17 +182,17 @@ async fn hand_over(
     };
     tokio::select! {
         answer = patient_answer(&mut incoming) => answer,
-        error = send => Err(Status::bad_request(format!("the image does not come whole: {error}"))),
+        error = send => Err(Status::bad_request(format!("the image upload is incomplete: {error}"))),
     }
 }
 
-/// Without a time limit: another image may come first, and a slow disk takes minutes.
+/// Waits for a response without a timeout: another upload may be ahead, and a slow disk takes minutes.
 async fn patient_answer(incoming: &mut (impl AsyncRead + Unpin)) -> Result<StreamResponse, Status> {
     let answer = frame::read(incoming, FRAME_BYTES).await.map_err(newer)?;
     postcard::from_bytes(&answer).map_err(|error| newer(error.into()))
 }
 
-/// What comes after the answer about a log, up to its end.
+/// Streams the output frames that follow the response to a log request.
 fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
     let parts = stream::unfold(Some(session), |session| async move {
         let mut session = session?;
@@ -207,7 +207,7 @@ fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
                 Some((Err(std::io::Error::other(reason)), None))
             }
             Ok(ServerFrame::Ended(StreamExit::Code(_))) => {
-                Some((Err(std::io::Error::other("the node answered about a program")), None))
+                Some((Err(std::io::Error::other("protocol error: the node sent an exit code on a log stream")), None))
             }
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
@@ -215,7 +215,7 @@ fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
     parts.boxed()
 }
 
-/// Runs a program in a pod on the node behind `session`.
+/// Runs a command in a pod on the remote node.
 pub(crate) async fn exec(
     session: impl Session,
     pod: &Value,
@@ -225,7 +225,7 @@ pub(crate) async fn exec(
     Ok(carried(open(session, ask).await?, &request))
 }
 
-/// Joins the streams of a pod's own program on the node behind `session`.
+/// Attaches to a container on the remote node.
 pub(crate) async fn attach(
     session: impl Session,
     pod: &Value,
@@ -235,7 +235,7 @@ pub(crate) async fn attach(
     Ok(carried(open(session, ask).await?, &request))
 }
 
-/// Connects to a port of a pod on the node behind `session`, which is the connection from then on.
+/// Connects to a pod's port on the remote node. The session then carries the raw connection.
 pub(crate) async fn connect(
     session: impl Session,
     pod: &Value,
@@ -246,7 +246,7 @@ pub(crate) async fn connect(
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
-/// The same at the pod's own address.
+/// Connects to a port on the pod IP on the remote node.
 pub(crate) async fn reach(
     session: impl Session,
     pod: &Value,
@@ -257,7 +257,7 @@ pub(crate) async fn reach(
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
-/// Connects to the part that the machine behind `session` has in backups.
+/// Connects to the remote machine's backup agent.
 pub(crate) async fn machine_backups(
     session: impl Session,
     machine: &str,
@@ -282,7 +282,7 @@ async fn open<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Statu
     answer.accepted().map(|()| session)
 }
 
-/// The same for what older versions of Podium do not know.
+/// Opens a stream with a request that older Podium versions do not support.
 async fn open_newer<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Status> {
     asked(&mut session, &ask).await.map_err(newer)?.accepted().map(|()| session)
 }
@@ -298,7 +298,7 @@ async fn asked(
 fn newer(error: FrameError) -> Status {
     Status::service_unavailable(match error {
         FrameError::Closed => {
-            "the machine ends the session; its version of Podium may be too old for this".to_owned()
+            "the machine closed the session; its version of Podium may be too old for this request".to_owned()
         }
         error => format!("the machine does not answer: {error}"),
     })
@@ -308,7 +308,7 @@ fn decode(bytes: Vec<u8>) -> Result<ServerFrame, FrameError> {
     Ok(postcard::from_bytes(&bytes)?)
 }
 
-/// The ends that the carrying task holds.
+/// The pipe ends owned by the relay task.
 struct StreamPipes {
     input: Option<DuplexStream>,
     output: Option<DuplexStream>,
@@ -317,7 +317,7 @@ struct StreamPipes {
     exit: oneshot::Sender<ExecExit>,
 }
 
-/// The session as streams; a task carries between the two, and ends with either.
+/// Exposes the session as stdio streams. A task relays data until either side closes.
 fn carried(session: impl Session, request: &ExecRequest) -> ExecSession {
     let pipe = |wanted: bool| wanted.then(|| duplex(PART_BYTES)).unzip();
     let (stdin, input) = pipe(request.stdin);
@@ -356,7 +356,7 @@ async fn carry(session: impl Session, ends: StreamPipes) {
         // The client is gone.
         () = exit.closed() => return,
     };
-    // All output stands in the pipes; their ends are closed before the exit is told.
+    // All output is in the pipes. Close them before reporting the exit.
     drop((output, errors));
     let told = heard.map_or_else(
         |error| ExecExit::Failed(format!("the connection to the pod's node broke: {error}")),
@@ -365,7 +365,7 @@ async fn carry(session: impl Session, ends: StreamPipes) {
     let _ = exit.send(told);
 }
 
-/// Hands a part to the client; one that does not want it any more does without.
+/// Writes a chunk to the client, and discards further output once the client closes the pipe.
 async fn pass(to: &mut Option<DuplexStream>, bytes: &[u8]) {
     if let Some(pipe) = to
         && pipe.write_all(bytes).await.is_err()
@@ -374,7 +374,7 @@ async fn pass(to: &mut Option<DuplexStream>, bytes: &[u8]) {
     }
 }
 
-/// Sends input and sizes; returns only when the connection is broken.
+/// Sends stdin and terminal sizes. Returns only when the connection fails.
 async fn say(
     outgoing: &mut (impl AsyncWrite + Unpin),
     mut input: Option<DuplexStream>,

@@ -1,4 +1,4 @@
-//! The node that is asked: answers a session with what its own containers say, or the machine itself.
+//! Server side of `podium-streams/1`. Serves the streams of local containers and of the machine.
 
 use std::convert::Infallible;
 use std::io;
@@ -21,10 +21,10 @@ use super::wire::{
     StreamExit, StreamRequest, StreamResponse,
 };
 
-/// Parts that wait to be written: a slow client slows the program down, and holds no memory.
+/// Output queue length. A slow client causes backpressure instead of memory growth.
 const PARTS_WAITING: usize = 4;
 
-/// Serves one session to its end. The asker's key has been checked.
+/// Serves one session. The client has already been authenticated.
 pub(crate) async fn serve<S>(
     mut stream: S,
     streams: &dyn PodStreams,
@@ -99,7 +99,7 @@ where
     }
 }
 
-/// As much of the object as the agent looks at.
+/// A minimal Pod object with the fields that the agent reads.
 fn object(pod: &Pod) -> Value {
     json!({"metadata": {"namespace": pod.namespace, "name": pod.name, "uid": pod.uid}})
 }
@@ -108,7 +108,7 @@ async fn refuse<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result
     frame::say(stream, &StreamResponse::from(status), PATIENCE).await
 }
 
-/// The session is the connection from here on.
+/// Relays raw bytes between the session and the connection.
 async fn join<S>(mut stream: S, connection: Result<Connection, Status>) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -163,18 +163,18 @@ where
     };
     tokio::select! {
         sent = send => sent,
-        // Who asked says nothing more; that it is gone is heard at once, even while the log is quiet.
+        // The client sends nothing more, so this read detects a disconnect even while the log is idle.
         _ = incoming.read_u8() => Err(FrameError::Closed),
     }
 }
 
-/// JSON, as a log of one part.
+/// Serializes a value as a single-chunk JSON stream.
 fn document(value: impl serde::Serialize) -> stream::BoxStream<'static, std::io::Result<Bytes>> {
     let text = serde_json::to_vec(&value).map(Bytes::from).map_err(std::io::Error::other);
     stream::iter([text]).boxed()
 }
 
-/// Asks for the file when `take` wants it. A refusal may come before its end.
+/// Receives a file, requesting it only when `take` starts reading. It may be rejected before it is complete.
 async fn take_file<S, F>(
     session: S,
     bytes: u64,
@@ -189,14 +189,14 @@ where
     let (want, wanted) = oneshot::channel();
     let mut want = Some(want);
     let body = stream::poll_fn(move |context| {
-        // Whoever waits for it is in this function.
+        // The receiver is local to this function.
         let _ = want.take().map(|want| want.send(()));
         waiting.poll_recv(context)
     });
     let pass_on = async {
         if wanted.await.is_ok() {
             let asked = frame::say(&mut outgoing, &StreamResponse::Open, PATIENCE).await;
-            // Of a broken session nothing comes.
+            // Expect no bytes if the session has failed.
             receive(&mut incoming, asked.map_or(0, |()| bytes), parts).await;
         }
         std::future::pending::<Infallible>().await
@@ -206,14 +206,14 @@ where
         never = pass_on => match never {},
     };
     frame::say(&mut outgoing, &answer, PATIENCE).await?;
-    // Closed with bytes that nobody has read, the session would take the answer with it.
+    // Drain the input: closing with unread bytes would reset the connection and lose the response.
     let mut nowhere = tokio::io::sink();
     let rest = tokio::io::copy(&mut incoming, &mut nowhere);
     let _ = tokio::time::timeout(PATIENCE, rest).await;
     Ok(())
 }
 
-/// Passes so many bytes on, or the error that keeps them from coming.
+/// Forwards `bytes` bytes, or the read error.
 async fn receive(
     incoming: &mut (impl AsyncRead + Unpin),
     bytes: u64,
@@ -256,7 +256,7 @@ where
             forward(stderr, parts.clone(), ServerFrame::Errors),
         );
         let end = ServerFrame::Ended(exit.await.into());
-        // Who does not listen any more has ended the session already.
+        // The receiver is only dropped after the session has ended.
         let _ = parts.send(end).await;
         std::future::pending::<()>().await;
     };
@@ -274,7 +274,7 @@ where
     Ok(())
 }
 
-/// Passes a program's output on until it ends.
+/// Forwards a process's output until EOF.
 async fn forward(
     from: Option<Reader>,
     parts: mpsc::Sender<ServerFrame>,
@@ -291,14 +291,14 @@ async fn forward(
     }
 }
 
-/// Takes input and sizes until the asker is gone.
+/// Handles stdin and resize frames until the client disconnects.
 async fn hear(
     incoming: &mut (impl AsyncRead + Unpin),
     mut stdin: Option<Writer>,
     resize: Option<mpsc::UnboundedSender<TerminalSize>>,
 ) -> FrameError {
     loop {
-        // No time limit: people think before they type.
+        // No timeout, because interactive input can pause.
         let said = match frame::read(incoming, FRAME_BYTES).await {
             Ok(bytes) => postcard::from_bytes(&bytes),
             Err(error) => return error,
@@ -306,7 +306,7 @@ async fn hear(
         match said {
             Ok(ClientFrame::Input(bytes)) => {
                 let Some(writer) = &mut stdin else { continue };
-                // A program that reads no more takes no input; it goes on without.
+                // Discard input once the process has closed its stdin.
                 if writer.write_all(&bytes).await.is_err() || writer.flush().await.is_err() {
                     stdin = None;
                 }

@@ -1,7 +1,8 @@
-//! What is said on a `podium-streams/1` session: one [`StreamRequest`], one [`StreamResponse`], then [`ClientFrame`] and [`ServerFrame`] until it ended.
+//! Wire format of `podium-streams/1`: one [`StreamRequest`], one [`StreamResponse`], then [`ClientFrame`]s and [`ServerFrame`]s until the
+//! stream ends.
 //!
-//! Postcard in frames. A session is one log, one program or one connection to a port; a connection's bytes follow the answer as
-//! they are, and so do those of an image of the operating system. Who asks has been checked by its key before.
+//! Messages are framed postcard. A session carries one log, one process or one port connection. Connection and OS image bytes follow the
+//! response unframed. The client is authenticated by its key beforehand.
 
 use std::time::Duration;
 
@@ -15,48 +16,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine_api::unfit;
 
-/// A frame holds at most one part of a stream; the rest is names and arguments.
+/// Maximum frame size. A frame holds one stream chunk at most; the remainder is for names and arguments.
 pub(super) const FRAME_BYTES: usize = 256 * 1024;
-/// What is read of a stream at once.
+/// The read size for streams.
 pub(super) const PART_BYTES: usize = 32 * 1024;
-/// How long the other end may take for a frame that it owes, and to take one.
+/// Timeout for sending a frame or receiving an expected one.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long the other end may take to accept input or output, which a user's process consumes at its own pace. The kubelet's idle
 /// timeout for streams.
 pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
 
-/// What a session is for. The order of variants and fields is the format.
+/// The first message of a session. The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StreamRequest {
-    /// What a container has written.
+    /// Read a container's log.
     Logs { pod: Pod, options: LogParams },
-    /// A program in a container.
+    /// Run a command in a container.
     Exec { pod: Pod, program: ExecParams },
-    /// A container's own program.
+    /// Attach to a container's main process.
     Attach { pod: Pod, program: ExecParams },
-    /// A port of a pod.
+    /// Connect to a port on a pod's loopback address.
     Connect { pod: Pod, port: u16 },
-    /// What a machine has said. Others are asked too, for what they have of it.
+    /// Read a machine's log, from the machine itself or from a peer that replicates it.
     MachineLog { machine: String, options: BootLog },
-    /// How the machine is, as one part of output.
+    /// Read the machine's status report as one output chunk.
     MachineReport { machine: String },
-    /// An image for its other slot. It is sent when it is asked for, and answered once more when it is there.
+    /// Upload an OS image to the inactive slot. The client sends it on request, and a second response follows when it is written.
     MachineImage { machine: String, image: OsImage, bytes: u64 },
-    /// A port at the pod's own address.
+    /// Connect to a port on the pod IP.
     Reach { pod: Pod, port: u16 },
-    /// What a container has written to one of its outputs.
+    /// Read only the stdout or the stderr entries of a container's log.
     LogsOf { pod: Pod, options: LogParams, errors: bool },
-    /// What the machine and its pods use, as output in JSON.
+    /// Read the resource usage of the machine and its pods as JSON output.
     MachineUsage { machine: String, depth: StatsDetail },
-    /// What an administrator wants of the machine; its answer is output in JSON.
+    /// Run an administrative command. The result is JSON output.
     MachineOrder { machine: String, order: MachineCommand },
-    /// The files of the audit log that the machine has, as output.
+    /// Read the machine's audit log files.
     MachineAudit { machine: String },
-    /// Images for its containers. The archive is sent as an image for its other slot is.
+    /// Upload a container image archive, with the same exchange as for an OS image.
     MachineArchive { machine: String, archive: ImageArchive },
-    /// A page for Prometheus, as output.
+    /// Read a Prometheus endpoint.
     MachineMetrics { machine: String, page: MetricsEndpoint },
-    /// A connection to its part in backups.
+    /// Connect to the machine's backup agent.
     MachineBackups { machine: String },
 }
 
@@ -89,22 +90,22 @@ pub(super) struct ExecParams {
     tty: bool,
 }
 
-/// Whether the session goes on.
+/// The server's response to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StreamResponse {
-    /// It does. Of an image: it is to be sent.
+    /// The request was accepted. For an upload, the client now sends the file.
     Open,
-    /// As the API says it.
+    /// The request was rejected with this API status.
     Refused { code: u16, message: String },
     /// The checks that an image has failed: reason, message and field of each.
     Unfit { message: String, causes: Vec<(String, String, String)> },
     /// The image is in its slot.
     Taken,
-    /// These were in the archive.
+    /// The images loaded from the archive.
     Loaded(Vec<LoadedImage>),
 }
 
-/// From who asks.
+/// A frame from the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ClientFrame {
     Input(Vec<u8>),
@@ -112,18 +113,18 @@ pub(super) enum ClientFrame {
     Size { columns: u16, rows: u16 },
 }
 
-/// From the pod's node.
+/// A frame from the pod's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ServerFrame {
     Output(Vec<u8>),
     Errors(Vec<u8>),
-    /// Nothing comes after it.
+    /// The final frame.
     Ended(StreamExit),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StreamExit {
-    /// Of a log.
+    /// The log was sent completely.
     Complete,
     Code(i32),
     Failed(String),
@@ -131,7 +132,7 @@ pub(super) enum StreamExit {
 
 impl From<LogOptions> for LogParams {
     fn from(options: LogOptions) -> Self {
-        // One output is asked for in another way.
+        // Stream selection uses `StreamRequest::LogsOf` instead.
         let LogOptions {
             container,
             follow,
@@ -181,7 +182,7 @@ impl From<Status> for StreamResponse {
 }
 
 impl StreamResponse {
-    /// The refusal as the API gives it on.
+    /// Converts a rejection to an API status.
     pub(super) fn accepted(self) -> Result<(), Status> {
         match self {
             Self::Open | Self::Taken | Self::Loaded(_) => Ok(()),
@@ -207,7 +208,7 @@ impl From<StreamExit> for ExecExit {
         match end {
             StreamExit::Code(code) => Self::Code(code),
             StreamExit::Failed(message) => Self::Failed(message),
-            StreamExit::Complete => Self::Failed("the node answered about a log".to_owned()),
+            StreamExit::Complete => Self::Failed("protocol error: the node ended an exec stream without an exit code".to_owned()),
         }
     }
 }

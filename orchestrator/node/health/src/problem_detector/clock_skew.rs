@@ -1,38 +1,37 @@
-//! Whether this machine's clock is that of the others. Pure.
+//! Clock skew detection against peers. Pure.
 //!
-//! Nobody knows the true time here: who differs from most of those that it hears is the one that is wrong. Of two that differ, both
-//! say so.
+//! There is no reference clock: a machine is skewed if it differs from most responding peers. If only two machines differ, both report it.
 
 use super::NodeProblem;
 
 /// Hardware clocks count whole seconds, so machines that have just booted differ by up to one.
 const SKEWED_MILLISECONDS: u64 = 2000;
-/// Below this it is over.
+/// The condition clears below this offset.
 const RIGHT_MILLISECONDS: u64 = 1000;
-/// Machines hear of a new time one after the other; and one answer may have been held up.
+/// Consecutive checks needed to change state. Machines step their clocks at different moments, and a single response may be delayed.
 const LOOKS: u32 = 3;
 
-/// This clock against that of another machine.
+/// The offset of the local clock from one peer's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ClockSample {
     pub(super) peer: String,
-    /// Negative if this one is behind.
+    /// Negative if the local clock is behind.
     pub(super) ahead_milliseconds: i64,
-    /// How far from the truth that may be: half of the time that the answer took.
+    /// The measurement error: half the round-trip time.
     pub(super) error_milliseconds: u64,
 }
 
-/// See the module.
+/// Clock skew detector with hysteresis.
 #[derive(Debug, Default)]
 pub(super) struct Skew {
-    /// By how much it was ahead when that was said.
+    /// The reported problem and the offset when it was reported.
     told: Option<(i64, NodeProblem)>,
-    /// Looks in a row that said something else.
+    /// Consecutive checks that disagreed with the reported state.
     against: u32,
 }
 
 impl Skew {
-    /// Takes in what the machines that have answered say.
+    /// Processes the samples from the peers that responded.
     pub(super) fn learn(&mut self, readings: &[ClockSample]) {
         let limit = if self.told.is_some() { RIGHT_MILLISECONDS } else { SKEWED_MILLISECONDS };
         let seen = skew(readings, limit);
@@ -54,7 +53,7 @@ impl Skew {
     }
 }
 
-/// How far this clock is at least from more than half of the others, all on one side.
+/// The minimum offset from a majority of peers, all in the same direction.
 fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
     let sides = [(1, "ClockAhead", "ahead of"), (-1, "ClockBehind", "behind")];
     sides.into_iter().find_map(|(sign, reason, side)| {
@@ -77,7 +76,7 @@ fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
 mod tests {
     use super::*;
 
-    /// What is said after so many looks at n1, n2…
+    /// The message after the given number of checks against n1, n2…
     fn after(skew: &mut Skew, looks: u32, ahead: &[i64], error: u64) -> Option<String> {
         let reading = |(ahead, number): (&i64, u32)| ClockSample {
             peer: format!("n{number}"),
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn who_differs_from_most_is_wrong_and_nobody_else() {
+    fn only_a_clock_that_differs_from_the_majority_is_skewed() {
         for (ahead, error, said) in [
             (&[299_990, 300_020][..], 5, Some("its clock is 300 s ahead of that of n1 and n2")),
             (&[-9000, 3, -9000], 5, Some("its clock is 9 s behind that of n1 and n3")),
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_some_looks_either_way_and_its_words_stay_while_it_is_about_the_same() {
+    fn clock_skew_is_debounced_and_its_message_is_stable() {
         let skew = &mut Skew::default();
         assert_eq!(after(skew, LOOKS - 1, &[3000], 0), None);
         assert_eq!(after(skew, 1, &[0], 0), None);

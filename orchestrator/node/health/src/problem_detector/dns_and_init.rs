@@ -1,4 +1,4 @@
-//! What the name server and PID 1 have found out, in the words of conditions. Pure.
+//! Node conditions derived from DNS server statistics and PID 1's config status. Pure.
 
 use podium_dns::Upstream;
 use podium_init::config::Problem;
@@ -6,12 +6,12 @@ use podium_init::protocol::ConfigStatus;
 
 use super::NodeProblem;
 
-/// A message names no more of anything…
+/// Maximum items listed in a message.
 const NAMED_MAX: usize = 4;
-/// …and is no longer: the names of fields are the config's.
+/// Maximum message length, because field names come from the config.
 const LETTERS_MAX: usize = 600;
 
-/// Those that were asked and do not answer.
+/// The problem for upstream nameservers that do not respond to queries.
 pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
     let is_own = |it: &&Upstream| it.domains.iter().any(|domain| domain == ".");
     let is_silent = |it: &&Upstream| it.silent_since.is_some();
@@ -27,14 +27,14 @@ pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
     };
     let own = || upstreams.iter().filter(is_own);
     let (reason, message) = if own().count() > 0 && own().all(|it| is_silent(&it)) {
-        ("AllSilent", format!("{who}, so its pods find no names outside the cluster"))
+        ("AllSilent", format!("{who}, so its pods cannot resolve names outside the cluster"))
     } else {
         ("SomeSilent", who)
     };
     Some(NodeProblem { condition: "NameserversSilent", reason, message })
 }
 
-/// A config that the machine was to have, and has not. What is wrong with a field may quote a secret, so only its place is told.
+/// The problem for a rejected or rolled-back config. Reports only field locations, because validation errors may quote secrets.
 pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
     let place = |problem: &Problem| {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };
@@ -46,7 +46,7 @@ pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
         None if places.is_empty() => return None,
         None => {
             let places = places.join(" and ");
-            ("ConfigInvalid", format!("the config that it found at its boot is wrong in {places}"))
+            ("ConfigInvalid", format!("the machine config found at boot has errors in {places}"))
         }
     };
     let message = message.chars().take(LETTERS_MAX).collect();
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_nameservers_are_named_and_whether_one_is_left() {
+    fn nameserver_problem_lists_servers_and_detects_total_failure() {
         let upstream = |last: u8, domain: &str, silent: bool| Upstream {
             address: ([10, 0, 0, last], 53).into(),
             domains: vec![domain.to_owned()],
@@ -77,19 +77,19 @@ mod tests {
         );
         assert_eq!(
             said(&[upstream(1, ".", true), upstream(3, "corp", false)]),
-            "its nameserver 10.0.0.1 does not answer, so its pods find no names outside the cluster"
+            "its nameserver 10.0.0.1 does not answer, so its pods cannot resolve names outside the cluster"
         );
     }
 
     #[test]
-    fn a_config_that_is_not_in_force_is_told_without_its_values() {
+    fn config_problem_omits_field_values() {
         let mut status = ConfigStatus::default();
         assert_eq!(config(&status), None);
         let reason = "must be longer, found \"hunter2\"".to_owned();
         status.problems = vec![Problem { field: "cluster.token".into(), line: Some(4), reason }];
         assert_eq!(
             config(&status).expect("a finding").message,
-            "the config that it found at its boot is wrong in cluster.token (line 4)"
+            "the machine config found at boot has errors in cluster.token (line 4)"
         );
         status.undone = Some("config 0a1b is undone: it was not confirmed within 40 s".to_owned());
         assert_eq!(config(&status).map(|it| it.message), status.undone);

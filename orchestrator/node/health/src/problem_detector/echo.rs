@@ -1,11 +1,11 @@
-//! Datagrams that another machine answers with its time: UDP, at the port of peers.
+//! UDP echo protocol on the peer port, for clock skew and path MTU probes. A reply carries the responder's time.
 //!
 //! ```text
-//!  kind (1) · round (4) · place of the asked in that round (1) · size of the question (2) · time in ms (8) · seal (32) · zeros
+//!  kind (1) · round (4) · peer index in the round (1) · request size (2) · time in ms (8) · HMAC (32) · zero padding
 //! ```
 //!
-//! Only questions have zeros, so no answer is larger than what asked for it; and nothing is answered that is not sealed with the
-//! cluster's token. A version that does not know of this answers nothing, and nothing is said about it.
+//! Only requests are padded, so there is no amplification. Requests without a valid HMAC from the cluster token are ignored. Versions
+//! without this protocol do not reply, which is not reported as a problem.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -24,12 +24,12 @@ use super::path_mtu::SMALL_BYTES;
 
 const WORDS_BYTES: usize = 16;
 const SEALED_BYTES: usize = WORDS_BYTES + 32;
-/// Of IP and UDP. In IPv6 the smallest packet is that much larger than it says.
+/// IP and UDP header sizes. With IPv6, the smallest packet exceeds its nominal size by the difference.
 const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
 const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
 const QUESTION: u8 = 1;
 const ANSWER: u8 = 2;
-/// More than a round asks for.
+/// Reply queue length, larger than one round needs.
 const WAITING_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,19 +41,19 @@ struct EchoHeader {
     time_milliseconds: i64,
 }
 
-/// An answer, and when it came by both clocks.
+/// A reply with its monotonic and wall-clock arrival time.
 type EchoReply = (EchoHeader, Instant, i64);
 
-/// What one machine has answered in a round.
+/// One peer's replies in a round.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProbeResults {
-    /// Which questions.
+    /// The packet sizes that got a reply.
     pub(super) sizes: Vec<u16>,
-    /// How many milliseconds this clock is ahead of that one, give or take how many.
+    /// How far the local clock is ahead of the peer's, and the error bound, in milliseconds.
     pub(super) clock: Option<(i64, u64)>,
 }
 
-/// Asks, and answers for as long as it is there.
+/// An echo client that also responds to requests until dropped.
 pub(super) struct Echo {
     socket: Arc<UdpSocket>,
     key: hmac::Key,
@@ -62,7 +62,7 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    /// At all addresses of both families, or of IPv4 where the kernel has no other.
+    /// Binds a dual-stack socket, or an IPv4 socket if the kernel lacks IPv6.
     pub(super) fn open(port: u16, token: &[u8]) -> io::Result<Self> {
         let of = |domain| Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
         let (socket, any) = match of(Domain::IPV6) {
@@ -72,7 +72,7 @@ impl Echo {
             }
             Err(_) => (of(Domain::IPV4)?, IpAddr::from([0; 4])),
         };
-        // Announcements come to the same port, and are another socket's.
+        // Multicast announcements use the same port and belong to another socket.
         socket.set_reuse_address(true)?;
         socket.set_multicast_all_v4(false)?;
         socket.set_nonblocking(true)?;
@@ -82,13 +82,13 @@ impl Echo {
         let key = hmac::Key::new(hmac::HMAC_SHA256, own.as_ref());
         let (arrived, arrivals) = mpsc::channel(WAITING_MAX);
         tokio::spawn(listen(Arc::clone(&socket), key.clone(), arrived));
-        // So that answers to an earlier process are none to this one.
+        // Start at a random round to ignore replies to an earlier process.
         let round = getrandom::u32().unwrap_or_default();
         Ok(Self { socket, key, round, arrivals })
     }
 
-    /// Sends each machine packets of its sizes. Waits until all have answered their last one, `patience` at most, and then a fifth of
-    /// that for what was overtaken.
+    /// Sends each peer packets of its sizes. Waits up to the timeout for every peer's reply to its last packet, then a fifth of the timeout
+    /// for reordered replies.
     pub(super) async fn ask(
         &mut self,
         asked: &[(SocketAddr, Vec<u16>)],
@@ -110,7 +110,7 @@ impl Echo {
                 };
                 let mut bytes = seal(words, &self.key);
                 bytes.resize(usize::from(size).saturating_sub(headers_bytes).max(SEALED_BYTES), 0);
-                // Linux takes an address of IPv4 as it is, also on a socket of both families.
+                // Linux accepts a plain IPv4 address on a dual-stack socket.
                 send(&self.socket, &bytes, *address);
             }
         }
@@ -136,9 +136,9 @@ impl Echo {
     }
 }
 
-/// Answers questions and hands on answers, until nobody takes them any more.
+/// Responds to requests and forwards replies until the receiver is dropped.
 async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<EchoReply>) {
-    // The kernel cuts off the zeros.
+    // The kernel truncates the padding.
     let mut bytes = [0; SEALED_BYTES];
     loop {
         let received = tokio::select! {
@@ -153,14 +153,14 @@ async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<Ec
                 let answer = EchoHeader { kind: ANSWER, time_milliseconds, ..words };
                 send(&socket, &seal(answer, &key), from);
             }
-            // More than were asked for are repeated ones.
+            // Only duplicates can overflow the queue.
             ANSWER => drop(arrived.try_send((words, Instant::now(), time_milliseconds))),
             _ => {}
         }
     }
 }
 
-/// What cannot be sent at once is lost, as on the way.
+/// Sends without blocking. A failed send counts as packet loss.
 fn send(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
     let _ = SockRef::from(socket).send_to(bytes, &to.into());
 }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_stay_as_they_are_and_none_can_be_changed() {
+    fn echo_encoding_is_stable_and_tamper_proof() {
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
         let words =
             EchoHeader { kind: ANSWER, round: 3, place: 4, size: 1500, time_milliseconds: 7 };
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_with_the_token_answers_every_size_and_another_none() {
+    async fn only_peers_with_the_token_reply_to_all_sizes() {
         let [mut asker, peer, stranger] =
             [b"ours", b"ours", b"else"].map(|token| Echo::open(ANY, token).expect("a port"));
         let sizes = vec![1500, SMALL_BYTES];
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_packet_is_as_large_as_it_says_and_the_time_in_its_answer_is_compared() {
+    async fn probe_has_its_nominal_size_and_measures_clock_offset() {
         ask_and_compare(Ipv4Addr::LOCALHOST.into(), 20 + 8).await;
         ask_and_compare(Ipv6Addr::LOCALHOST.into(), 40 + 8).await;
     }

@@ -1,7 +1,8 @@
-//! A disk that is dying: it fails the store, or stays far slower than any sound one ([`super::slow_disk`]).
+//! Failing disk detection: the disk returns errors to the store, or stays far slower than a healthy disk ([`super::slow_disk`]).
 //!
-//! Such a machine gives its lead and its seat to others (`podium_controllers::voters`). Then its disk has little to do and looks well, and
-//! its program begins anew: so the finding lasts longer than its cause, and is noted where it outlives the program but not the boot.
+//! An affected machine gives up leadership and its voter membership (`podium_controllers::voters`). Its disk then looks healthy because it
+//! is idle, and its node process restarts. The condition therefore outlasts its cause, and is saved in a file that survives a restart but
+//! not a reboot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,16 +18,16 @@ use super::NodeProblem;
 
 /// The type of the Node's condition.
 pub const CONDITION: &str = "DiskFailing";
-/// In memory.
+/// The state file, on tmpfs.
 pub const NOTE: &str = "/run/podium/disk-failing";
-/// Seats change hands no more often for one disk, and one that was only busy for a while is forgiven.
+/// Hold time of the condition. Limits voter changes per disk, and lets a temporarily busy disk recover.
 const LASTS: Duration = Duration::from_secs(3600);
 const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";
 
-/// For what the disk has said to the store.
+/// The problem for an I/O error seen by the store.
 pub fn of_error(error: &str) -> NodeProblem {
-    let message = format!("its disk does not take what the store writes: {error}");
+    let message = format!("the store cannot write to the node's disk: {error}");
     NodeProblem { condition: CONDITION, reason: ERRORS, message }
 }
 
@@ -34,7 +35,7 @@ pub(super) fn stays_slow(message: String) -> NodeProblem {
     NodeProblem { condition: CONDITION, reason: STAYS_SLOW, message }
 }
 
-/// What was found, and when it was last seen.
+/// The current disk failure and when it was last observed.
 #[derive(Debug)]
 pub struct DiskFailureState {
     note: PathBuf,
@@ -42,7 +43,7 @@ pub struct DiskFailureState {
 }
 
 impl DiskFailureState {
-    /// Goes on with what an earlier program has noted.
+    /// Loads the state saved by an earlier process.
     pub fn open(note: PathBuf, now: Instant) -> Self {
         let text = fs::read_to_string(&note).unwrap_or_default();
         let held = text.split_once(' ').map(|(reason, message)| {
@@ -52,9 +53,9 @@ impl DiskFailureState {
         Self { note, held }
     }
 
-    /// What is to be told now.
+    /// Processes an observation and returns the problem to report.
     pub fn see(&mut self, seen: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
-        // Without the note it is only forgotten earlier, or later.
+        // File errors are ignored: they only make the condition clear earlier or later.
         match (seen, &mut self.held) {
             (Some(_), Some((_, last))) => *last = now,
             (Some(seen), None) => {
@@ -71,7 +72,7 @@ impl DiskFailureState {
     }
 }
 
-/// Puts the condition on a Node unless it is there. For a voter that cannot count on its own store for that.
+/// Adds the condition to a Node if missing. Used by a voter that cannot rely on its own store.
 pub async fn tell(client: &dyn Client, node: &str, finding: &NodeProblem) -> Result<(), ApiError> {
     let key = ObjectKey::new(resources::NODES, "", node);
     let Some(mut object) = client.get(&key).await? else { return Ok(()) };
@@ -90,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_disk_is_suspected_in_the_same_words_past_a_restart_and_an_hour_beyond_its_cause() {
+    fn disk_failure_survives_restart_and_clears_after_an_hour() {
         let folder = tempfile::tempdir().expect("a folder");
         let (note, began) = (folder.path().join("note"), Instant::now());
         let first = Some(of_error("Input/output error"));

@@ -1,7 +1,7 @@
-//! Network cards and storage controllers on the PCI bus that nothing drives.
+//! Detection of PCI network and storage controllers without a driver.
 //!
-//! What a server is not missed by is left out: wireless cards, floppies, the IDE controller that hypervisors have beside their own
-//! disks, and virtual functions of a card that is here itself.
+//! Devices that a server does not need are ignored: wireless cards, floppy controllers, hypervisors' legacy IDE controllers, and virtual
+//! functions of a local card.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,32 +10,32 @@ use std::path::{Path, PathBuf};
 
 use super::NodeProblem;
 
-/// A line of the console has no room for more.
+/// Maximum devices listed, so that the message fits on a console line.
 const NAMED_MAX: usize = 4;
 
-/// One that needs a driver.
+/// A PCI device that needs a driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Device {
     kind: &'static str,
-    /// Maker and model, as `8086:10d3`.
+    /// Vendor and device ID, such as `8086:10d3`.
     id: String,
-    /// As `0000:03:00.0`.
+    /// PCI address, such as `0000:03:00.0`.
     place: String,
 }
 
-/// The PCI bus. What a device is, is read once.
+/// PCI bus scanner. Each device's identity is read once.
 pub(super) struct Bus {
     folder: PathBuf,
     known: BTreeMap<OsString, Option<Device>>,
 }
 
 impl Bus {
-    /// `sys`: where the kernel shows its devices.
+    /// `sys` is the sysfs mount point.
     pub(super) fn new(sys: &Path) -> Self {
         Self { folder: sys.join("bus/pci/devices"), known: BTreeMap::new() }
     }
 
-    /// As it is now.
+    /// Lists the devices that currently have no driver.
     pub(super) fn without_driver(&mut self) -> Vec<Device> {
         let mut before = std::mem::take(&mut self.known);
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
@@ -63,7 +63,7 @@ fn read(folder: &Path) -> Option<Device> {
     (!folder.join("physfn").exists()).then_some(Device { kind, id, place })
 }
 
-/// What is to be said of those without a driver.
+/// The problem for devices without a driver.
 pub(super) fn judge(devices: &[Device]) -> Option<NodeProblem> {
     let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.place);
     let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cards_and_controllers_are_named_until_they_are_driven_or_gone() {
+    fn device_is_reported_until_it_has_a_driver_or_is_removed() {
         let sys = tempfile::tempdir().expect("a folder");
         let at = |place: &str| sys.path().join("bus/pci/devices").join(place);
         let plug = |place: &str, class: &str, more: &str| {

@@ -1,44 +1,44 @@
-//! The largest packet that reaches one other machine (after RFC 8899). Pure.
+//! Path MTU discovery for one peer, based on RFC 8899. Pure.
 //!
-//! Each round has a packet as large as the machine's link claims to carry, and a small one behind it. When only the small one is
-//! answered, sizes in between are tried, round after round without a pause. One answer to the large packet ends all suspicion, so loss
-//! by chance is not taken for a limit. A router that says that a packet is too large is no fault: the kernel then sends it in pieces.
+//! Each round sends a packet of the interface MTU, followed by a small one. If only the small one gets a reply, back-to-back rounds probe
+//! the sizes in between. One reply to the large packet resets the search, so random loss is not mistaken for a limit. An ICMP "packet too
+//! big" is not a fault, because the kernel then fragments.
 //!
-//! Sizes are those of IP packets, as an MTU is.
+//! Sizes are IP packet sizes, like an MTU.
 
 use std::cmp::Reverse;
 
-/// Headers, and what [`super::echo`] has to say.
+/// The smallest probe: headers plus the [`super::echo`] payload.
 pub(super) const SMALL_BYTES: u16 = 76;
-/// Sizes that are tried at once: four rounds tell the byte, of jumbo frames five.
+/// Sizes probed per round. The exact MTU takes four rounds, or five with jumbo frames.
 const RUNGS: u32 = 8;
-/// Where one packet in five is lost either way, so many in a row are lost once in 200,000 times.
+/// Consecutive misses that confirm a limit. At 20% loss in each direction, this happens by chance once in 200,000 times.
 const MISSES: u32 = 12;
-/// Of a machine that answers nothing for so many rounds, nothing is known any more.
+/// Rounds without any reply after which a peer's state is reset.
 const SILENCES: u32 = 10;
 
-/// See the module.
+/// The path MTU search state for one peer.
 #[derive(Debug)]
 pub(super) struct PathMtu {
     claimed: u16,
-    /// The largest that was answered since the large one was not…
+    /// The largest size that got a reply since the full-size probe began failing.
     passes: u16,
-    /// …and the smallest above it that was not, the last time.
+    /// The smallest size above `passes` that got no reply in the last round.
     fails: u16,
-    /// Rounds of this search in which something was answered, and the large one was not.
+    /// Rounds of this search with some reply, but none to the full-size probe.
     misses: u32,
     silences: u32,
     limit: Option<u16>,
 }
 
 impl PathMtu {
-    /// From a link that claims this MTU.
+    /// Starts from the interface MTU.
     pub(super) fn new(claimed: u16) -> Self {
         let claimed = claimed.max(SMALL_BYTES);
         Self { claimed, passes: SMALL_BYTES, fails: claimed, misses: 0, silences: 0, limit: None }
     }
 
-    /// What to send in the next round, in this order.
+    /// The sizes to send in the next round, in order.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "16-bit sizes, of which `passes` is the smaller"
@@ -56,7 +56,7 @@ impl PathMtu {
         sizes
     }
 
-    /// Takes in which of [`PathMtu::sizes`] were answered.
+    /// Records which of [`PathMtu::sizes`] got a reply.
     pub(super) fn learn(&mut self, answered: &[u16]) {
         let Some(largest) = answered.iter().copied().max() else {
             self.silences = self.silences.saturating_add(1);
@@ -71,7 +71,7 @@ impl PathMtu {
         }
         let sent = self.sizes();
         if self.misses >= MISSES && largest != self.passes {
-            // It may be another limit now. The old one stands until that is known.
+            // The limit may have changed. Keep reporting the old one until the new one is confirmed.
             (self.passes, self.misses) = (largest, 0);
         }
         self.passes = self.passes.max(largest);
@@ -87,7 +87,7 @@ impl PathMtu {
         (1..MISSES).contains(&self.misses) && self.silences == 0
     }
 
-    /// The largest size that passes, if that is less than the link claims.
+    /// The path MTU, if lower than the interface MTU.
     pub(super) fn limit(&self) -> Option<u16> {
         self.limit
     }
@@ -97,7 +97,7 @@ impl PathMtu {
 mod tests {
     use super::*;
 
-    /// One look: a round, and those of a search. Gives how many packets were sent.
+    /// Runs one check, including any search rounds. Returns the number of packets sent.
     fn look(way: &mut PathMtu, mut arrives: impl FnMut(u16) -> bool) -> usize {
         let mut packets = 0;
         loop {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_found_to_the_byte_at_the_first_look() {
+    fn exact_path_mtu_is_found_in_one_check() {
         for (claimed, limit) in [(1500, 1400), (1500, 1499), (1500, 576), (9000, 1500), (9216, 76)]
         {
             let mut way = PathMtu::new(claimed);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_followed_until_it_is_gone_or_the_machine_is() {
+    fn path_mtu_is_tracked_until_limit_or_peer_disappears() {
         let mut way = PathMtu::new(1500);
         for limit in [1400, 1280, 1450] {
             look(&mut way, |size| size <= limit);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_by_chance_is_no_limit_and_does_not_move_one() {
+    fn random_loss_does_not_create_or_change_a_limit() {
         let mut dice = 1_u64;
         let mut arrives = move || {
             dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -1,4 +1,4 @@
-//! The few machines with which this one compares its clock and tries its packets, however many there are.
+//! Clock and path MTU probes of a few peers, whose number does not grow with the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,16 +14,16 @@ use super::clock_skew::{ClockSample, Skew};
 use super::echo::Echo;
 use super::path_mtu::PathMtu;
 
-/// Voters, which everybody has to reach; and as many of those that follow by name, so that everybody is reached by somebody.
+/// Peers probed from each group: voters, which every node must reach, and successors by name, so that every node is probed.
 const OF_EACH: usize = 2;
-/// For an answer: more than a way around the earth takes.
+/// Reply timeout, longer than a round trip around the world.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// Probes peers for clock skew and path MTU.
 pub struct ProbePeers {
     name: String,
     directory: watch::Receiver<MachineDirectory>,
-    /// What this machine's link claims to carry.
+    /// The MTU of this machine's interface.
     mtu_bytes: watch::Receiver<u32>,
     patience: Duration,
     echo: Option<Echo>,
@@ -33,7 +33,7 @@ pub struct ProbePeers {
 }
 
 impl ProbePeers {
-    /// Of the node of this name. Answers the others from now on.
+    /// Creates the prober for the named node and starts responding to peers' probes.
     pub fn new(
         name: String,
         token: &[u8],
@@ -42,7 +42,7 @@ impl ProbePeers {
         factor: u32,
     ) -> Self {
         let echo = Echo::open(PEER_PORT, token)
-            .inspect_err(|error| tracing::warn!(%error, "clocks and MTUs are not compared"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot open the echo socket; clock skew and MTU checks are disabled"))
             .ok();
         directory.mark_changed();
         let (ways, limit, skew) = Default::default();
@@ -50,7 +50,7 @@ impl ProbePeers {
         Self { name, directory, mtu_bytes, patience, echo, ways, limit, skew }
     }
 
-    /// Asks all once, and goes on with those whose large packet is missing.
+    /// Probes all selected peers once, then searches the path MTU where the large packet was lost.
     pub(super) async fn look(&mut self) {
         self.choose_anew();
         let readings = self.round(|_| true).await;
@@ -62,17 +62,17 @@ impl ProbePeers {
         self.limit.send_if_modified(|known| std::mem::replace(known, least) != least);
     }
 
-    /// The largest packet that reaches all, while that is less than the link claims.
+    /// The lowest path MTU, if lower than the interface MTU.
     pub fn limit(&self) -> watch::Receiver<Option<u16>> {
         self.limit.subscribe()
     }
 
-    /// What is wrong with the clock.
+    /// The clock skew problem, if any.
     pub(super) fn clock(&self) -> Option<NodeProblem> {
         self.skew.finding()
     }
 
-    /// What is wrong with large packets.
+    /// The MTU problem, if any.
     pub(super) fn packets(&self) -> Option<NodeProblem> {
         let limits = self.ways.iter().filter_map(|((peer, _), way)| Some((&**peer, way.limit()?)));
         vanishing(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
@@ -114,12 +114,12 @@ impl ProbePeers {
     }
 }
 
-/// By name and address.
+/// Selects the names and addresses of the peers to probe.
 fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
     let after = directory.range::<str, _>((Excluded(me), Unbounded));
     let ring = after.chain(directory.range::<str, _>((Unbounded, Excluded(me))));
     let own = directory.get(me).map(|entry| entry.addresses.as_slice()).unwrap_or_default();
-    // As the tunnels go: by the first address of a family that both have.
+    // Like the overlay tunnels, use the first address of a shared IP family.
     let is_foreign = |it: &&IpAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
     let reachable = |(name, entry): (&String, &Entry)| {
         let address = entry.addresses.iter().min_by_key(is_foreign)?;
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_asks_more_than_four_and_everybody_is_asked() {
+    fn each_node_probes_at_most_four_peers_and_all_are_probed() {
         let names = |directory: &MachineDirectory, me: &str| -> Vec<String> {
             choose(directory, me).into_iter().map(|(name, _)| name).collect()
         };
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peers_are_named_with_the_size_that_reaches_all() {
+    fn mtu_problem_lists_peers_and_lowest_path_mtu() {
         assert_eq!(vanishing(1500, &[]), None);
         assert_eq!(
             vanishing(9000, &[("n1", 1500), ("n3", 1400)]).expect("a finding").message,

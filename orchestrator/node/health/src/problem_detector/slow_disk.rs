@@ -1,9 +1,8 @@
-//! Whether the disk of STATE is slow, by what the kernel counts of the reads, writes and flushes that happen anyway
-//! (Documentation/block/stat.rst). So a worker, which has no log to sync, knows it too.
+//! Slow disk detection for the STATE disk, from the kernel's counters of normal I/O (Documentation/block/stat.rst). This also works on
+//! workers, which have no Raft log to sync.
 //!
-//! What counts is the time that the disk is busy for each request that it finishes, not how long requests wait: a sound disk under a
-//! pod that writes all it can has long queues, and is not slow. An idle disk says nothing either way. Only while it is taken for slow
-//! is something written to find out whether that is over.
+//! The metric is busy time per completed request, not queueing latency: a healthy disk under heavy load has long queues. An idle disk gives
+//! no signal. Probe writes are issued only while the disk is considered slow, to detect recovery.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,26 +13,26 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{NodeProblem, failing_disk};
 
-/// A disk that turns takes 5 to 20 ms to seek and flush. It is over at half of this.
+/// Per-request threshold for a slow disk, cleared at half this value. A hard disk takes 5 to 20 ms to seek and flush.
 const SLOW: Duration = Duration::from_millis(50);
-/// So long it must have been busy with slow requests and no others: longer than a disk takes to clear its cache.
+/// Busy time with only slow requests before the disk is reported. Longer than a cache flush.
 const LASTS: Duration = Duration::from_secs(3);
-/// No disk that is well takes so long for each request, an emulated one neither…
+/// Per-request threshold for a failing disk. No healthy disk is this slow, even under emulation.
 const DYING: Duration = Duration::from_millis(250);
-/// …while it is busy for so long without a quick one. One that hangs for two seconds now and then is only poor.
+/// Busy time without a faster request before the disk counts as failing. Occasional two-second stalls do not qualify.
 const DYING_LASTS: Duration = Duration::from_secs(20);
-/// Each 256 KiB count as one more request: that is 5 MB a second.
+/// Every 256 KiB counts as one more request, which corresponds to a threshold of 5 MB/s.
 const SECTORS_A_REQUEST: u64 = 512;
-/// Looks that find it quick until it is over, and idle ones until it is tried.
+/// Number of fast checks that clear the problem, and of idle checks before a probe write.
 const LOOKS: u32 = 3;
 
-/// Since the boot.
+/// Block device counters since boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Counts {
     finished: u64,
     sectors: u64,
     busy_milliseconds: u64,
-    /// Now.
+    /// A current value, not cumulative.
     in_flight: u64,
 }
 
@@ -48,14 +47,14 @@ impl Counts {
     }
 }
 
-/// The judgement. Pure.
+/// The slow disk decision logic. Pure.
 #[derive(Debug, Default)]
 struct SlowDiskDetector {
     disk: String,
     factor: u32,
-    /// How long it has been busy since it last was quick, and what it has finished in that time.
+    /// Busy time and completed requests since the disk was last fast.
     slow: (Duration, u64),
-    /// How long it has been busy since it last did better than [`DYING`].
+    /// Busy time since the disk was last faster than [`DYING`].
     dying: Duration,
     quick_looks: u32,
     idle_looks: u32,
@@ -114,13 +113,13 @@ impl SlowDiskDetector {
         (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
     }
 
-    /// Whether nobody would notice that it is over unless something is written.
+    /// Whether a probe write is needed to detect recovery.
     fn wants_a_write(&self) -> bool {
         self.told.is_some() && (self.quick_looks > 0 || self.idle_looks % LOOKS == LOOKS - 1)
     }
 }
 
-/// Reads the counts of one disk.
+/// Reads the I/O counters of one disk.
 pub(super) struct DiskStatsReader {
     stat: PathBuf,
     scratch: PathBuf,
@@ -130,7 +129,7 @@ pub(super) struct DiskStatsReader {
 }
 
 impl DiskStatsReader {
-    /// Of the disk that has this partition; none if the kernel does not know it. `scratch`: a file there.
+    /// Opens the counters of the disk that holds `partition`. `None` if the kernel does not know it. `scratch` is a file on that disk.
     pub(super) fn open(sys: &Path, partition: &str, scratch: PathBuf, factor: u32) -> Option<Self> {
         let name = Path::new(partition).file_name()?;
         let mut folder = fs::canonicalize(sys.join("class/block").join(name)).ok()?;
@@ -142,7 +141,7 @@ impl DiskStatsReader {
         Some(Self { stat: folder.join("stat"), scratch, last: None, pace, writing: None })
     }
 
-    /// Never waits for the disk.
+    /// Runs one check without waiting for the disk.
     pub(super) fn look(&mut self, now: Instant) -> Option<NodeProblem> {
         let counts = Counts::parse(&fs::read_to_string(&self.stat).ok()?)?;
         if let Some((before, then)) = self.last.replace((counts, now)) {
@@ -150,14 +149,14 @@ impl DiskStatsReader {
         }
         if self.pace.wants_a_write() && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
             let scratch = self.scratch.clone();
-            // How it went is in the counts.
+            // The result shows up in the counters.
             self.writing =
                 Some(spawn_blocking(move || drop(atomic_file::replace(&scratch, b"\n"))));
         }
         self.pace.told.clone()
     }
 
-    /// Whether it was so slow for so long, at the last look, that it is taken for dying.
+    /// The problem to report if the last check found the disk slow for long enough to count as failing.
     pub(super) fn dying(&self) -> Option<NodeProblem> {
         self.pace.dying()
     }
@@ -173,7 +172,7 @@ mod tests {
         SlowDiskDetector { disk: "/dev/sda".to_owned(), factor, ..SlowDiskDetector::default() }
     }
 
-    /// What is said after so many seconds, in each of which it finished so much and was so busy.
+    /// The message after `seconds`, with the given I/O counts in each second.
     fn after(pace: &mut SlowDiskDetector, seconds: u32, each: (u64, u64, u64)) -> Option<String> {
         let (finished, sectors, busy_milliseconds) = each;
         let now = Counts { finished, sectors, busy_milliseconds, in_flight: 0 };
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_disk_is_not_slow_however_busy_it_is() {
+    fn busy_healthy_disk_is_not_slow() {
         for each in [(0, 0, 0), (80, 640, 1000), (16, 40_000, 1000), (2, 16, 30)] {
             assert_eq!(after(&mut pace(1), 100, each), None, "{each:?}");
         }
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_so_in_the_same_words_until_it_is_seen_to_be_quick() {
+    fn slow_disk_message_is_stable_until_recovery() {
         let pace = &mut pace(1);
         let said = after(pace, 3, (2, 16, 1000));
         assert_eq!(said.as_deref(), Some("its disk /dev/sda takes 500 ms for each read or write"));
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_dying_if_it_stays_very_slow_and_not_if_it_is_poor_or_hangs_now_and_then() {
+    fn disk_is_failing_only_if_persistently_very_slow() {
         let pace = &mut pace(1);
         assert!(after(pace, 100, (10, 80, 1000)).is_some());
         for _ in 0..50 {
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_hangs_is_seen_at_the_disk_of_the_partition_before_it_ends() {
+    fn hung_request_is_detected_on_parent_disk_before_completion() {
         let folder = tempfile::tempdir().expect("a folder");
         let (sys, disk) = (folder.path(), folder.path().join("devices/vda"));
         fs::create_dir_all(disk.join("vda2")).expect("made");

@@ -1,4 +1,4 @@
-//! Who leaves, when, and with which words.
+//! Tests of eviction ranking, timing and messages.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn decide(
 }
 
 #[test]
-fn pod_over_a_limit_of_its_own_leaves_however_much_room_there_is() {
+fn pod_over_its_limit_is_evicted_without_disk_pressure() {
     let limit = |size: &str| json!({"limits": {"ephemeral-storage": size}});
     let volume = |size: &str| json!([{"name": "v", "emptyDir": {"sizeLimit": size}}]);
     let limited = pod(
@@ -74,7 +74,7 @@ fn pod_over_a_limit_of_its_own_leaves_however_much_room_there_is() {
 }
 
 #[test]
-fn full_disk_takes_first_who_uses_more_than_it_asked_for_then_who_matters_less() {
+fn eviction_ranks_by_request_excess_then_priority() {
     let modest = plain("modest", 0, "500Mi");
     let important = plain("important", 5, "0");
     let [small, large] = ["small", "large"].map(|uid| plain(uid, 1, "0"));
@@ -93,7 +93,7 @@ fn full_disk_takes_first_who_uses_more_than_it_asked_for_then_who_matters_less()
 }
 
 #[test]
-fn message_is_kubelets() {
+fn eviction_message_matches_kubelet() {
     let pod = plain("u", 0, "1Mi");
     assert_eq!(
         decide(&mut Evictions::default(), 0, disk(9), &[(&pod, wrote(30 * MIB))]),
@@ -111,14 +111,14 @@ fn message_is_kubelets() {
 }
 
 #[test]
-fn pod_whose_end_would_not_help_stays() {
+fn pod_with_negligible_usage_is_not_evicted() {
     let pod = plain("u", 0, "0");
     let told = decide(&mut Evictions::default(), 0, disk(9), &[(&pod, wrote(9 * MIB))]);
     assert_eq!(told, Vec::<String>::new());
 }
 
 #[test]
-fn one_pod_leaves_at_a_time_and_the_next_when_it_has_or_does_not() {
+fn next_eviction_waits_for_cleanup_or_timeout() {
     let [first, second] = ["first", "second"].map(|uid| plain(uid, 0, "0"));
     let both = [(&first, wrote(20 * MIB)), (&second, wrote(10 * MIB))];
     let mut evictions = Evictions::default();
@@ -127,12 +127,12 @@ fn one_pod_leaves_at_a_time_and_the_next_when_it_has_or_does_not() {
     let mut stuck = evictions.clone();
     assert!(decide(&mut stuck, 131, disk(9), &both).iter().all(|told| told.starts_with("second")));
     assert_eq!(stuck.leaving.len(), 2);
-    // It is gone, and the disk is still short.
+    // The first pod is gone, and the disk is still under pressure.
     assert_eq!(decide(&mut evictions, 111, disk(9), &both[1..]).len(), 1);
 }
 
 #[test]
-fn pressure_is_told_for_a_while_after_a_pod_had_to_leave() {
+fn disk_pressure_persists_for_the_transition_period() {
     let mut evictions = Evictions::default();
     let is_pressed = |evictions: &Evictions, at| evictions.is_pressed(Duration::from_secs(at));
     decide(&mut evictions, 10, disk(9), &[]);
@@ -144,7 +144,7 @@ fn pressure_is_told_for_a_while_after_a_pod_had_to_leave() {
 }
 
 #[test]
-fn pod_that_hides_what_it_has_counts_as_the_largest_and_the_system_stays() {
+fn unmeasurable_pod_is_evicted_first_and_critical_pod_never() {
     let [hiding, large] = ["hiding", "large"].map(|uid| plain(uid, 0, "0"));
     let system = plain("system", 2_000_001_000, "0");
     let hidden = DiskUsage { uncounted: true, ..wrote(0) };

@@ -169,7 +169,7 @@ impl Entry {
         });
         match result.err().zip(snapshot) {
             None => {
-                // It knows no containers, so it would report Failed while they still run.
+                // An abandoned lifecycle has no containers, so it would report Failed while they still run.
                 if self.is_abandoned && !self.lifecycle.is_at_rest() {
                     commands.retain(|it| !matches!(it, PodCommand::ReportStatus(_)));
                     self.lifecycle.reported = None;

@@ -1,23 +1,23 @@
-//! When each command of one pod may begin.
+//! Per-pod command queue, which enforces command ordering.
 
 use std::collections::VecDeque;
 
 use crate::PodCommand;
 use crate::planted_bugs::{Bug, active};
 
-/// How a command stands to the other commands of its pod.
+/// A command's ordering relative to the other commands of its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dispatch {
-    /// It begins at once, and what was commanded after it begins when it is done.
+    /// Starts immediately. Later commands wait for it to finish.
     Barrier,
-    /// It begins when all serial commands before it are done.
+    /// Starts after all earlier serial commands have finished.
     Serial,
-    /// It begins at once.
+    /// Starts immediately.
     Concurrent,
 }
 
 impl PodCommand {
-    /// When the command may begin.
+    /// The command's ordering class.
     #[must_use]
     pub fn dispatch(&self) -> Dispatch {
         match self {
@@ -46,17 +46,17 @@ impl PodCommand {
     }
 }
 
-/// The commands of one pod that wait.
+/// The waiting commands of one pod.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CommandQueue {
-    /// What waits for the barrier that is under way.
+    /// Commands waiting for the running barrier.
     behind_barrier: Option<VecDeque<PodCommand>>,
-    /// What waits for the serial command that is under way.
+    /// Commands waiting for the running serial command.
     serial: Option<VecDeque<PodCommand>>,
 }
 
 impl CommandQueue {
-    /// Takes a command, and hands it out if it may begin.
+    /// Enqueues a command, or emits it if it can start now.
     pub(super) fn push(&mut self, command: PodCommand, begin: &mut Vec<PodCommand>) {
         if let Some(behind) = &mut self.behind_barrier {
             behind.push_back(command);
@@ -76,7 +76,7 @@ impl CommandQueue {
         begin.push(command);
     }
 
-    /// Notes that a command is done, and hands out what may begin now.
+    /// Completes a command and emits the commands that it unblocks.
     pub(super) fn done(&mut self, dispatch: Dispatch, begin: &mut Vec<PodCommand>) {
         match dispatch {
             Dispatch::Barrier => {
@@ -100,7 +100,7 @@ impl CommandQueue {
         self.behind_barrier.iter_mut().chain(&mut self.serial).for_each(VecDeque::clear);
     }
 
-    /// Nothing waits, and nothing is under way that anything would wait for.
+    /// Whether no barrier or serial command is running or queued.
     pub(super) fn is_idle(&self) -> bool {
         self.behind_barrier.is_none() && self.serial.is_none()
     }
@@ -112,7 +112,7 @@ mod tests {
     use crate::{Instance, PodCommand, PodRecord, PodRecordV1};
     use proptest::prelude::*;
 
-    /// A command with a number to know it by.
+    /// A command with an identifying number.
     fn command(dispatch: Dispatch, number: u32) -> PodCommand {
         let instance = Instance { container: "c".to_owned(), attempt: number };
         match dispatch {
@@ -138,7 +138,7 @@ mod tests {
         }
     }
 
-    /// What is under way may end in any order; a command of its kind, or the end of what runs.
+    /// Random steps that either push a command or complete any running one.
     fn steps() -> impl Strategy<Value = Vec<Result<Dispatch, usize>>> {
         let kind = prop_oneof![
             Just(Dispatch::Barrier),
@@ -155,7 +155,7 @@ mod tests {
             let mut running = Vec::<(u32, Dispatch)>::new();
             let mut begun = Vec::<(u32, Dispatch)>::new();
             let mut commanded = 0;
-            // Whoever ends early is made up for in the end, until nothing is under way.
+            // Append completions until no command is running.
             let rest = std::iter::repeat_n(Err(0), 2 * steps.len());
             for step in steps.into_iter().chain(rest) {
                 let mut begin = Vec::new();

@@ -18,7 +18,7 @@ fn pod(uid: &str, name: &str, spec: Value) -> Arc<Pod> {
     Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).expect("a pod"))
 }
 
-/// Asks for this many thousandths of a core.
+/// A pod spec that requests this many millicores.
 fn asks(cpu_milli: u32) -> Value {
     let requests = json!({"cpu": format!("{cpu_milli}m")});
     json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": requests}}]})
@@ -30,7 +30,7 @@ fn left(uid: &str, name: &str) -> (String, RecoveredState) {
     (uid.to_owned(), (PodRecord::V1(record), None))
 }
 
-/// A node with one core, and what it was told to do and has not said to be done.
+/// A one-core node and its outstanding commands.
 struct Node {
     pods: NodePods,
     now: Duration,
@@ -61,7 +61,7 @@ impl Node {
         self.decide(|node, now, out| node.desire(now, Arc::clone(pod), out));
     }
 
-    /// Says that a command of this pod, which has to be under way, is done, and what came of it.
+    /// Completes an outstanding command of this pod, with an optional result event.
     fn answer(&mut self, uid: &str, done: impl Fn(&PodCommand) -> bool, event: Option<PodEvent>) {
         let mut commands = self.commands.iter();
         let found = commands.position(|known| known.uid == uid && done(&known.command));
@@ -74,7 +74,7 @@ impl Node {
         }
     }
 
-    /// The serial commands of a pod that are under way.
+    /// The running serial commands of a pod.
     fn builds(&self, uid: &str) -> Vec<&PodCommand> {
         let commands = self.commands.iter().filter(|known| known.uid == uid);
         let commands = commands.map(|known| &known.command);
@@ -88,7 +88,7 @@ impl Node {
         })
     }
 
-    /// Ends the sandbox of a pod, which is to be stopped next.
+    /// Completes the pending teardown of a pod's sandbox and network.
     fn end_sandbox(&mut self, uid: &str) {
         let stops = |command: &PodCommand| matches!(command, PodCommand::StopSandbox);
         self.answer(uid, stops, Some(PodEvent::SandboxStopped));
@@ -96,7 +96,7 @@ impl Node {
         self.answer(uid, detaches, Some(PodEvent::NetworkDetached));
     }
 
-    /// The same, and removes its volumes.
+    /// Completes the teardown of a pod's sandbox, network and volumes.
     fn take_down(&mut self, uid: &str) {
         self.end_sandbox(uid);
         let removes = |command: &PodCommand| matches!(command, PodCommand::RemoveVolumes);
@@ -121,7 +121,7 @@ fn forgets(command: &PodCommand) -> bool {
 }
 
 #[test]
-fn pod_that_is_removed_while_it_is_built_is_taken_down_behind_that_and_forgotten() {
+fn pod_removed_during_setup_is_torn_down_afterwards() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
     node.decide(|node, now, out| node.remove(now, "ns", "p", out));
@@ -134,7 +134,7 @@ fn pod_that_is_removed_while_it_is_built_is_taken_down_behind_that_and_forgotten
 }
 
 #[test]
-fn pod_of_the_same_name_takes_the_place_of_the_one_before() {
+fn new_pod_replaces_old_pod_with_the_same_name() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
@@ -147,7 +147,7 @@ fn pod_of_the_same_name_takes_the_place_of_the_one_before() {
 }
 
 #[test]
-fn new_pods_are_measured_against_those_that_were_here() {
+fn admission_accounts_for_recovered_pods() {
     let mut node = Node::new();
     let (new, here) = (pod("a", "new", asks(600)), pod("b", "here", asks(600)));
     node.list(&[&new, &here], &[left("b", "here")]);
@@ -155,7 +155,7 @@ fn new_pods_are_measured_against_those_that_were_here() {
 }
 
 #[test]
-fn refused_pod_takes_no_room() {
+fn rejected_pod_holds_no_resources() {
     let mut node = Node::new();
     node.desire(&pod("a", "a", asks(1100)));
     node.desire(&pod("b", "b", asks(1000)));
@@ -163,7 +163,7 @@ fn refused_pod_takes_no_room() {
 }
 
 #[test]
-fn what_is_left_of_a_pod_that_the_api_has_no_more_is_taken_down() {
+fn orphaned_pod_is_torn_down() {
     let mut node = Node::new();
     assert!(!node.pods.is_complete());
     node.list(&[], &[left("u", "p")]);
@@ -181,7 +181,7 @@ fn what_is_left_of_a_pod_that_the_api_has_no_more_is_taken_down() {
 }
 
 #[test]
-fn pod_that_the_first_list_was_too_old_for_returns_unless_it_is_deleted_meanwhile() {
+fn pod_missing_from_stale_first_list_returns_unless_deleted() {
     let mut node = Node::new();
     node.list(&[], &[left("u", "p"), left("v", "q")]);
     let wanted = pod("u", "p", asks(100));
@@ -207,7 +207,7 @@ fn pod_that_is_not_in_a_later_list_is_removed() {
 }
 
 #[test]
-fn node_that_stops_takes_no_pod_and_waits_for_records() {
+fn stopping_node_accepts_no_pods_and_waits_for_record_writes() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
     node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
@@ -221,7 +221,7 @@ fn node_that_stops_takes_no_pod_and_waits_for_records() {
 }
 
 #[test]
-fn record_that_the_disk_refuses_is_written_again() {
+fn failed_record_write_is_retried() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
     node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
@@ -235,7 +235,7 @@ fn record_that_the_disk_refuses_is_written_again() {
 }
 
 #[test]
-fn only_pods_that_refer_to_an_object_hear_of_it() {
+fn only_referencing_pods_are_notified_of_object_changes() {
     let mut node = Node::new();
     let mut refers = asks(100);
     refers["volumes"] = json!([{"name": "v", "configMap": {"name": "files"}}]);
@@ -254,7 +254,7 @@ fn only_pods_that_refer_to_an_object_hear_of_it() {
 }
 
 #[test]
-fn pod_grows_when_its_node_has_room_and_is_told_until_then_why_not() {
+fn resize_stays_pending_with_reason_until_capacity_is_free() {
     let mut node = Node::new();
     let pending = |node: &Node| {
         let status = node.pods.get("a")?.reported.clone()?;

@@ -1,4 +1,4 @@
-//! A node program that dies at any moment, and comes back.
+//! Tests of pod adoption after the node process crashes at arbitrary points.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn job() -> Node {
     Node::new(pod(&["i"], &["a", "b"], "OnFailure"), script)
 }
 
-/// Phase, and of each container its restarts and its exit code.
+/// The pod phase, and each container's restart count and exit code.
 fn end(node: &Node) -> (Phase, Vec<(String, i32, Option<i32>)>) {
     let list = containers(node.status()).into_iter().map(|status| {
         let code = status.state.and_then(|state| state.terminated).map(|end| end.exit_code);
@@ -38,7 +38,7 @@ fn end(node: &Node) -> (Phase, Vec<(String, i32, Option<i32>)>) {
 }
 
 #[test]
-fn adoption_at_any_point_comes_to_the_same_end() {
+fn adoption_at_any_point_reaches_the_same_outcome() {
     let mut undisturbed = job();
     undisturbed.bind(Ok(()));
     let limit = seconds(10_000);
@@ -64,11 +64,11 @@ fn adoption_at_any_point_comes_to_the_same_end() {
 }
 
 #[test]
-fn program_that_dies_again_and_again_still_comes_to_the_same_end() {
+fn repeated_agent_crashes_reach_the_same_outcome() {
     let mut node = job();
     node.bind(Ok(()));
     let limit = seconds(10_000);
-    // A dozen steps before each death: what never gets past its setup cannot come to an end.
+    // Allow a dozen steps between crashes, so that setup can complete.
     let mut alive = 0;
     while node.advance(limit) {
         alive += 1;
@@ -82,7 +82,7 @@ fn program_that_dies_again_and_again_still_comes_to_the_same_end() {
 }
 
 #[test]
-fn end_while_the_program_was_away_is_reported_exactly() {
+fn exit_while_agent_is_down_is_reported_exactly() {
     let script = Script {
         containers: [("c".to_owned(), vec![Behaviour::exit(5, 42)])].into(),
         ..Script::default()
@@ -102,7 +102,7 @@ fn end_while_the_program_was_away_is_reported_exactly() {
 }
 
 #[test]
-fn ready_pod_stays_ready_through_a_restart_of_the_program() {
+fn ready_pod_stays_ready_across_agent_restart() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["containers"][0]["readinessProbe"] =
         serde_json::json!({"tcpSocket": {"port": 1}, "periodSeconds": 10});
@@ -128,7 +128,7 @@ fn ready_pod_stays_ready_through_a_restart_of_the_program() {
 }
 
 #[test]
-fn crash_loop_goes_on_where_it_was() {
+fn crash_backoff_resumes_after_agent_restart() {
     let script = Script {
         containers: [("c".to_owned(), vec![Behaviour::exit(1, 1)])].into(),
         ..Script::default()
@@ -150,7 +150,7 @@ fn crash_loop_goes_on_where_it_was() {
 }
 
 #[test]
-fn power_cuts_restart_the_pod_at_once_with_its_counts() {
+fn power_loss_restarts_pod_immediately_and_keeps_restart_counts() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("c"));
@@ -170,7 +170,7 @@ fn power_cuts_restart_the_pod_at_once_with_its_counts() {
 }
 
 #[test]
-fn program_that_dies_between_an_end_and_the_next_start_does_not_delay_it() {
+fn agent_crash_after_container_exit_does_not_delay_restart() {
     let script = Script {
         containers: [("c".to_owned(), vec![Behaviour::exit(5, 1), Behaviour::default()])].into(),
         effect_takes: Duration::from_millis(100),
@@ -191,7 +191,7 @@ fn program_that_dies_between_an_end_and_the_next_start_does_not_delay_it() {
 }
 
 #[test]
-fn finished_pod_is_left_alone_by_a_new_program() {
+fn finished_pod_is_unchanged_after_agent_restart() {
     let script = Script {
         containers: [("c".to_owned(), vec![Behaviour::exit(1, 0)])].into(),
         ..Script::default()

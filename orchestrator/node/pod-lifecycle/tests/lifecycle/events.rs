@@ -1,4 +1,4 @@
-//! What `kubectl describe pod` tells, word for word, and the statuses beside it.
+//! Tests of the exact Events and statuses that `kubectl describe pod` shows.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ fn first_start_pulls_creates_and_starts() {
 }
 
 #[test]
-fn image_that_is_here_is_not_pulled() {
+fn present_image_is_not_pulled() {
     let script = Script { present: ["img:1".to_owned()].into(), ..Script::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
     node.bind(Ok(()));
@@ -71,7 +71,7 @@ fn image_that_is_here_is_not_pulled() {
 }
 
 #[test]
-fn missing_image_shows_the_error_then_the_back_off_and_is_tried_again() {
+fn failed_pull_shows_error_then_backoff_and_retries() {
     let script =
         Script { pulls: [Err("not found".to_owned()), Ok(())].into(), ..Script::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
@@ -162,7 +162,7 @@ fn killed_container_runs_again_within_a_second_the_first_time() {
 }
 
 #[test]
-fn oom_kill_is_told_from_other_ends() {
+fn oom_kill_is_reported_as_oom_killed() {
     let behaviour = Behaviour { oom: true, ..Behaviour::exit(1, 137) };
     let mut node = Node::new(pod(&[], &["c"], "Never"), script("c", vec![behaviour]));
     node.bind(Ok(()));
@@ -218,7 +218,7 @@ fn readiness_probe_gates_the_ready_condition_only() {
 }
 
 #[test]
-fn readiness_gate_of_someone_else_is_waited_for() {
+fn pod_waits_for_readiness_gate() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["readinessGates"] = json!([{"conditionType": "example.com/ok"}]);
     let mut node = Node::new(spec, Script::default());
@@ -260,13 +260,13 @@ fn deleted_pod_is_stopped_with_its_signal_first() {
 }
 
 #[test]
-fn pod_is_told_to_end_when_it_is_out_of_every_service_or_was_patient_enough() {
+fn stop_signal_waits_for_endpoint_draining_or_timeout() {
     let millis = Duration::from_millis;
     let never = seconds(3600);
     for (takes, grace, expected) in [
         (millis(300), 30, millis(300)),
         (never, 30, seconds(2)),
-        // Half of its time is the pod's own.
+        // Draining may use at most half of the grace period.
         (never, 2, seconds(1)),
     ] {
         let script = Script { withdrawal_takes: takes, ..Script::default() };
@@ -283,7 +283,7 @@ fn pod_is_told_to_end_when_it_is_out_of_every_service_or_was_patient_enough() {
 }
 
 #[test]
-fn pod_that_ends_and_is_not_deleted_says_first_that_it_is_not_ready() {
+fn pod_stopping_without_deletion_first_becomes_unready() {
     let script = Script { withdrawal_takes: Duration::from_millis(300), ..Script::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
     node.bind(Ok(()));
@@ -324,7 +324,7 @@ fn grace_can_be_shortened_while_it_runs() {
 }
 
 #[test]
-fn pre_stop_hook_comes_before_the_signal_and_counts_against_the_grace() {
+fn pre_stop_hook_precedes_signal_and_uses_grace_period() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 4}}});
     let behaviour = Behaviour { stops_after: None, ..Behaviour::default() };
@@ -369,7 +369,7 @@ fn container_after_a_post_start_hook_waits_for_it() {
 }
 
 #[test]
-fn missing_config_map_is_an_event_and_its_appearance_ends_the_wait() {
+fn missing_config_map_records_event_and_retries_on_creation() {
     let text = "MountVolume.SetUp failed for volume \"v\" : configmap \"c\" not found";
     let script = Script { volumes: [text.to_owned(), text.to_owned()].into(), ..Script::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
@@ -384,7 +384,7 @@ fn missing_config_map_is_an_event_and_its_appearance_ends_the_wait() {
 }
 
 #[test]
-fn refused_configuration_and_failed_start_are_told_apart() {
+fn config_create_and_start_errors_have_distinct_reasons() {
     for (stage, reason, restarts) in [
         (StartStage::Config, "CreateContainerConfigError", 0),
         (StartStage::Create, "CreateContainerError", 0),
@@ -409,7 +409,7 @@ fn refused_configuration_and_failed_start_are_told_apart() {
 }
 
 #[test]
-fn refused_pod_is_failed_and_starts_nothing() {
+fn rejected_pod_fails_without_starting() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
     let message = "Node didn't have enough resource: cpu, requested: 2000, used: 0, capacity: 1000"
         .to_owned();
@@ -487,7 +487,7 @@ fn evicted_pod_fails_with_the_reason_and_leaves_nothing_on_the_disk() {
     node.run_until("running", |node| node.is_running("c"));
     let verdict = Rejection { reason: "Evicted".to_owned(), message: "too much".to_owned() };
     node.feed(PodEvent::Evicted(verdict.clone()));
-    // A node that was restarted meanwhile may say it again.
+    // A restarted node may repeat the eviction.
     node.feed(PodEvent::Evicted(verdict));
     node.run_until("the end", |node| !node.volumes);
     assert_eq!(node.elapsed().as_secs(), 1);

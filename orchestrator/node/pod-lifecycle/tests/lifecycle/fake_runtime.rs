@@ -1,4 +1,4 @@
-//! A node in miniature, in virtual time: carries out a pod machine's commands, and checks what must always hold.
+//! Fake node in virtual time. Executes a pod state machine's commands and checks its invariants.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use podium_types::k8s::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-/// How one instance behaves.
+/// The scripted behaviour of one instance.
 #[derive(Debug, Clone)]
 pub(crate) struct Behaviour {
-    /// It ends by itself after this time with this code.
+    /// The instance exits after this time with this code.
     pub(crate) exits: Option<(Duration, i32)>,
-    /// It ends on the stop signal after this time; `None` ignores the signal.
+    /// The delay from the stop signal to the exit. `None` ignores the signal.
     pub(crate) stops_after: Option<Duration>,
-    /// The runtime refuses it at this stage.
+    /// The stage at which the start fails.
     pub(crate) refused: Option<StartStage>,
-    /// Its end is an OOM kill.
+    /// True if the exit is an OOM kill.
     pub(crate) oom: bool,
 }
 
@@ -45,25 +45,25 @@ impl Behaviour {
     }
 }
 
-/// What the world around the pod does.
+/// The scripted behaviour of the pod's environment.
 #[derive(Default)]
 pub(crate) struct Script {
-    /// Behaviours of a container's instances by attempt; the last one is for all that follow.
+    /// Each container's behaviours by attempt. The last one repeats.
     pub(crate) containers: BTreeMap<String, Vec<Behaviour>>,
-    /// Answers to pulls in order; the last one is for all that follow. None given: all succeed.
+    /// Pull results in order. The last one repeats. If empty, all pulls succeed.
     pub(crate) pulls: VecDeque<Result<(), String>>,
-    /// Answers to the preparation of volumes in order, then all succeed.
+    /// Volume setup errors in order, after which setup succeeds.
     pub(crate) volumes: VecDeque<String>,
-    /// Answers to probes by container, for ever; none given: all succeed.
+    /// A fixed probe result per container. The default is success.
     pub(crate) probes: BTreeMap<String, ProbeOutcome>,
     /// Hooks that fail, and how long hooks take.
     pub(crate) hooks_fail: bool,
     pub(crate) hook_takes: Duration,
-    /// How long it takes until the pod is out of every Service.
+    /// The duration of endpoint draining.
     pub(crate) withdrawal_takes: Duration,
     /// Images that are on the node.
     pub(crate) present: BTreeSet<String>,
-    /// Why the node has no room for another size, and why the kernel does not take one.
+    /// Scripted resize failures: rejection by the node, and an error from the kernel.
     pub(crate) no_room: Option<Rejection>,
     pub(crate) resize_fails: Option<String>,
     /// How long each effect takes.
@@ -75,7 +75,7 @@ struct LiveInstance {
     started_at: Timestamp,
 }
 
-/// The miniature node with one pod.
+/// A fake node with one pod.
 pub(crate) struct Node {
     pub(crate) script: Script,
     pub(crate) pod: Arc<Pod>,
@@ -148,7 +148,7 @@ impl Node {
         Settings::shipped(vec![host])
     }
 
-    /// The pod reaches the node for the first time.
+    /// Binds the pod to the node.
     pub(crate) fn bind(&mut self, admission: Result<(), Rejection>) {
         let mut out = Vec::new();
         let machine = PodLifecycle::new(
@@ -162,7 +162,7 @@ impl Node {
         self.carry_out(out);
     }
 
-    /// The node program dies and comes back: effects that were under way are lost, processes run on.
+    /// Restarts the node process. In-flight commands are lost, and containers keep running.
     pub(crate) fn restart_program(&mut self) {
         self.restart(true);
     }
@@ -203,7 +203,7 @@ impl Node {
         self.carry_out(out);
     }
 
-    /// The shim dies, and its pod is killed whole.
+    /// Kills the shim and all of the pod's processes.
     pub(crate) fn kill_shim(&mut self) {
         if self.shim {
             self.shim = false;
@@ -218,7 +218,7 @@ impl Node {
         }
     }
 
-    /// The node program dies, then the shim; then the program comes back.
+    /// Kills the node process and then the shim, and restarts the node process.
     pub(crate) fn kill_both(&mut self) {
         self.machine = None;
         if self.shim {
@@ -230,7 +230,7 @@ impl Node {
         self.restart(true);
     }
 
-    /// Someone kills a container's first process.
+    /// Kills a container's first process.
     pub(crate) fn kill_container(&mut self, container: &str) {
         if let Some(instance) =
             self.live.keys().find(|instance| instance.container == container).cloned()
@@ -246,7 +246,7 @@ impl Node {
         self.update(pod);
     }
 
-    /// Somebody changes the pod's object.
+    /// Edits the Pod object.
     pub(crate) fn edit(&mut self, edit: impl FnOnce(&mut Value)) {
         let mut pod = json!(*self.pod);
         edit(&mut pod);
@@ -265,7 +265,7 @@ impl Node {
         self.feed(PodEvent::Desired(Arc::clone(&self.pod)));
     }
 
-    /// Gives the machine an event and carries out what it says.
+    /// Delivers an event to the state machine and executes its commands.
     pub(crate) fn feed(&mut self, event: PodEvent) {
         let mut out = Vec::new();
         let now = self.clock();
@@ -290,7 +290,7 @@ impl Node {
         }
     }
 
-    /// Takes the next thing that is due; false if nothing is due until the limit.
+    /// Processes the next due item. Returns false if nothing is due before `end`.
     pub(crate) fn advance(&mut self, end: Duration) -> bool {
         let pending = self.pending.iter().map(|(at, order, _)| (*at, *order)).min();
         let exit = self
@@ -323,7 +323,7 @@ impl Node {
         true
     }
 
-    /// Things become true when their answer is given, so that a restart in between finds the old state.
+    /// Applies an effect when its result is delivered, so that an earlier restart sees the old state.
     fn deliver(&mut self, event: PodEvent) {
         match &event {
             PodEvent::VolumesReady => self.volumes = true,
@@ -354,7 +354,7 @@ impl Node {
             }
             PodEvent::InstanceStarted { instance, started_at } => {
                 if !self.started.insert(instance.clone()) {
-                    // An adopted machine asked for an instance that runs.
+                    // An adopted state machine requested an instance that is already running.
                     return self.feed(event);
                 }
                 self.known
@@ -609,7 +609,7 @@ impl Node {
         (found.status.clone(), found.reason.clone())
     }
 
-    /// What happened, as `kubectl describe` lists it.
+    /// The recorded Events, as `kubectl describe` lists them.
     pub(crate) fn story(&self) -> Vec<String> {
         let line = |occurrence: &LifecycleEvent| {
             format!("{:?} {}: {}", occurrence.severity, occurrence.reason, occurrence.message)

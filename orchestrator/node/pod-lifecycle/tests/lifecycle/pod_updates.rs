@@ -1,4 +1,4 @@
-//! What is done to a pod while it runs: containers are added to debug it, and it is resized.
+//! Tests of updates to running pods: ephemeral containers and in-place resize.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn debug(node: &mut Node, names: &[&str]) {
 }
 
 #[test]
-fn ephemeral_containers_run_once_and_have_no_say_in_the_pod() {
+fn ephemeral_containers_run_once_and_do_not_affect_the_pod() {
     let ends = [("c", Behaviour::exit(100, 0)), ("d1", Behaviour::exit(1, 1))];
     let containers = ends.map(|(name, it)| (name.to_owned(), vec![it])).into();
     let mut node =
@@ -43,7 +43,7 @@ fn pod_that_hangs_in_its_initialisation_can_be_debugged() {
     assert_eq!(["i", "c", "d"].map(|it| node.is_running(it)), [true, false, false]);
 }
 
-/// Its container has one core and 1Gi, and restarts for other memory.
+/// A pod whose container requests one core and 1Gi, and restarts on memory resize.
 fn sized() -> Node {
     let mut pod = pod(&[], &["c"], "OnFailure");
     let container = &mut pod["spec"]["containers"][0];
@@ -61,14 +61,14 @@ fn resize(node: &mut Node, name: &str, amount: &str) {
     node.run_for(Duration::from_secs(1));
 }
 
-/// What the container was granted and what it has, and its restarts.
+/// The container's allocated amount, applied amount and restart count.
 fn size(node: &Node, name: &str) -> Value {
     let it = json!(node.container("c"));
     json!([it["allocatedResources"][name], it["resources"]["requests"][name], it["restartCount"]])
 }
 
 #[test]
-fn resize_restarts_a_container_only_for_what_its_policy_names() {
+fn resize_restarts_container_only_as_resize_policy_requires() {
     let mut node = sized();
     for (name, amount, restarts) in
         [("cpu", "2", 0), ("memory", "1024Mi", 0), ("memory", "2Gi", 1), ("memory", "3Gi", 2)]
@@ -80,7 +80,7 @@ fn resize_restarts_a_container_only_for_what_its_policy_names() {
 }
 
 #[test]
-fn size_without_room_is_not_had_by_a_crash_or_a_reboot() {
+fn deferred_resize_is_not_applied_after_crash_or_reboot() {
     let mut node = sized();
     node.script.no_room = Some(Rejection { reason: "Deferred".to_owned(), message: String::new() });
     resize(&mut node, "cpu", "8");
@@ -99,7 +99,7 @@ fn size_without_room_is_not_had_by_a_crash_or_a_reboot() {
 }
 
 #[test]
-fn resize_that_the_kernel_refuses_is_shown_and_tried_again() {
+fn failed_resize_is_reported_and_retried() {
     let mut node = sized();
     node.script.resize_fails = Some("no".to_owned());
     resize(&mut node, "cpu", "2");

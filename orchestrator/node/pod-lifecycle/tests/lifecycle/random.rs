@@ -1,4 +1,4 @@
-//! Policies as tables, and properties over random lives.
+//! Table tests of restart policies, and property tests over random pod lifecycles.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ fn crashes_are_restarted_at_once_then_after_doubling_delays() {
 }
 
 #[test]
-fn long_run_forgets_the_crashes_before_it() {
+fn long_run_resets_crash_backoff() {
     let crash = Behaviour::exit(1, 1);
     let behaviours = vec![crash.clone(), crash.clone(), Behaviour::exit(700, 1), crash];
     let script = Script { containers: [("c".to_owned(), behaviours)].into(), ..Script::default() };
@@ -113,7 +113,7 @@ fn failed_init_container_fails_a_pod_that_never_restarts() {
 }
 
 #[test]
-fn node_that_goes_down_stops_the_pod_and_runs_it_again_after() {
+fn node_shutdown_stops_pod_and_reboot_restarts_it() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("c"));
@@ -139,7 +139,7 @@ fn halted_pod_that_is_deleted_leaves_nothing() {
 }
 
 #[test]
-fn node_that_goes_down_waits_no_longer_than_its_limit() {
+fn node_shutdown_caps_the_grace_period() {
     let stubborn = Behaviour { stops_after: None, ..Behaviour::default() };
     let script =
         Script { containers: [("c".to_owned(), vec![stubborn])].into(), ..Script::default() };
@@ -151,7 +151,7 @@ fn node_that_goes_down_waits_no_longer_than_its_limit() {
     assert_eq!(node.elapsed().as_secs(), 5);
 }
 
-/// How an instance may behave.
+/// A strategy for random instance behaviours.
 fn behaviour() -> impl Strategy<Value = Behaviour> {
     let exits = prop::option::of((0_u64..20, prop::sample::select(vec![0, 1, 3, 137])));
     let stops = prop::option::of(0_u64..40);
@@ -167,7 +167,7 @@ fn behaviour() -> impl Strategy<Value = Behaviour> {
     })
 }
 
-/// What may befall a pod from outside.
+/// An external disruption of a pod.
 #[derive(Debug, Clone)]
 enum Disruption {
     RestartProgram,
@@ -204,7 +204,7 @@ fn strike(node: &mut Node, blow: &Disruption) {
         Disruption::KillBoth => node.kill_both(),
         Disruption::ShutDown => {
             node.feed(PodEvent::NodeStopping { limit: seconds(4) });
-            // The machine does not wait for ever.
+            // Node shutdown waits only for a limited time.
             node.run_for(seconds(6));
             if !node.forgotten {
                 node.reboot();
@@ -229,10 +229,10 @@ fn strike(node: &mut Node, blow: &Disruption) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
-    /// The node in miniature checks at every step: no second instance, no attempt used twice, a record before each
-    /// instance, phases and restart counts that never go back, nothing left when the object is deleted.
+    /// The fake node checks at every step: no duplicate instance, no reused attempt, a record before each instance, monotonic phases and
+    /// restart counts, and no leftovers after deletion.
     #[test]
-    fn deleted_pod_always_ends_whatever_befalls_it(
+    fn deleted_pod_terminates_under_any_disruption(
         policy in prop::sample::select(vec!["Always", "OnFailure", "Never"]),
         init in prop::collection::vec(behaviour(), 0..3),
         main in prop::collection::vec(behaviour(), 1..4),
@@ -283,9 +283,9 @@ proptest! {
         prop_assert!(node.machine.as_ref().is_some_and(PodLifecycle::is_gone));
     }
 
-    /// Left alone, a pod whose containers end comes to its end, and says how each of them ended.
+    /// Once disruptions stop, a pod whose containers exit reaches a terminal phase and reports each exit.
     #[test]
-    fn pod_of_containers_that_end_comes_to_its_end(
+    fn pod_with_exiting_containers_reaches_terminal_phase(
         code_a in 0_i32..3,
         code_b in 0_i32..3,
         blows in prop::collection::vec(blow(), 0..6),

@@ -1,4 +1,4 @@
-//! What a pod's node says after the cluster has denied that the pod is ready, because the node was not heard.
+//! Tests of readiness resync after the leader marks a pod not ready because of missed node heartbeats.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn running() -> Node {
     node
 }
 
-/// The pod as the cluster leaves it.
+/// The pod after the leader has marked it not ready.
 fn denied(node: &Node, reason: &str) -> Pod {
     let mut pod = (*node.pod).clone();
     let conditions = pod.status.as_mut().and_then(|status| status.conditions.as_mut());
@@ -33,7 +33,7 @@ fn ready(status: &PodStatus) -> (String, Option<String>) {
 }
 
 #[test]
-fn node_that_is_back_says_again_that_its_pod_is_ready() {
+fn recovered_node_reports_pod_ready_again() {
     let mut node = running();
     let reports = node.statuses.len();
     node.update(denied(&node, NODE_NOT_READY));
@@ -42,7 +42,7 @@ fn node_that_is_back_says_again_that_its_pod_is_ready() {
 }
 
 #[test]
-fn node_argues_with_the_cluster_once_in_ten_seconds() {
+fn readiness_resync_is_limited_to_once_per_ten_seconds() {
     let mut node = running();
     let reports = node.statuses.len();
     for _ in 0..20 {
@@ -54,7 +54,7 @@ fn node_argues_with_the_cluster_once_in_ten_seconds() {
 }
 
 #[test]
-fn pod_that_was_replaced_is_never_ready_again_whatever_its_node_says() {
+fn replaced_pod_never_becomes_ready_again() {
     let node = running();
     let lost = denied(&node, NODE_LOST).status.expect("a status");
     let merged = merge_status(&lost, node.status());

@@ -1,4 +1,4 @@
-//! What follows the end of a container: by its own rules, by its pod's annotations, and when its node has ended it.
+//! Tests of container restarts: restart rules, backoff annotations and node-initiated termination.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,19 +33,19 @@ fn waits(annotations: Value, runs: &[u64]) -> Vec<u64> {
 }
 
 #[test]
-fn pod_says_how_long_its_crashed_containers_wait() {
+fn pod_annotations_set_crash_backoff_bounds() {
     assert_eq!(waits(json!({FIRST: "2", LONGEST: "5"}), &[1; 5]), [0, 2, 4, 5, 5]);
     assert_eq!(waits(json!({LONGEST: "1"}), &[5; 3]), [0, 1, 1]);
     assert_eq!(waits(json!({FIRST: "900"}), &[1; 3]), [0, 900, 900]);
 }
 
 #[test]
-fn container_that_ran_well_waits_less() {
+fn healthy_run_shortens_crash_backoff() {
     assert_eq!(waits(json!({}), &[1, 1, 59, 60, 1, 1, 1]), [0, 10, 20, 0, 1, 2, 4]);
 }
 
 #[test]
-fn rules_of_a_container_come_before_its_policy_and_that_before_the_pods() {
+fn restart_rules_override_container_and_pod_policy() {
     for (operator, code, starts) in [("In", 42, 2), ("In", 1, 1), ("NotIn", 42, 1), ("NotIn", 0, 2)]
     {
         let mut pod = pod(&[], &["c"], "Always");
@@ -59,7 +59,7 @@ fn rules_of_a_container_come_before_its_policy_and_that_before_the_pods() {
     }
 }
 
-/// The node ends a pod, whose container leaves with 0, and boots. The API has heard of that, or nothing.
+/// Terminates a pod whose container exits with 0, then reboots. The flag selects whether the API received the status.
 fn ended_by(event: PodEvent, policy: &str, is_heard: bool) -> Node {
     let mut node = running(pod(&[], &["c"], policy), Vec::new());
     let before = Arc::clone(&node.pod);
@@ -75,7 +75,7 @@ fn ended_by(event: PodEvent, policy: &str, is_heard: bool) -> Node {
 }
 
 #[test]
-fn work_that_a_shutdown_cuts_short_runs_again_or_fails_as_disrupted() {
+fn pod_interrupted_by_shutdown_restarts_or_fails_as_disrupted() {
     for is_heard in [true, false] {
         let shutdown = PodEvent::NodeStopping { limit: A_WHILE };
         let node = ended_by(shutdown.clone(), "OnFailure", is_heard);

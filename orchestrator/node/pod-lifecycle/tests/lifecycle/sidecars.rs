@@ -1,4 +1,4 @@
-//! Containers that start before the others, run beside them, and end after them.
+//! Tests of sidecar container start and stop order.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn stops_after(seconds: Option<u64>) -> Behaviour {
 }
 
 #[test]
-fn sidecars_come_up_in_their_turn_also_after_a_reboot() {
+fn sidecars_start_in_order_even_after_reboot() {
     let mut node = started("Always", &[]);
     assert_eq!(starts(&node, 0), [("logs", 7), ("main", 7), ("proxy", 0), ("setup", 5)]);
     node.restart_program();
@@ -48,7 +48,7 @@ fn sidecars_come_up_in_their_turn_also_after_a_reboot() {
 }
 
 #[test]
-fn sidecars_end_last_and_in_the_opposite_order() {
+fn sidecars_stop_last_in_reverse_order() {
     let mut node =
         started("Always", &[("main", stops_after(Some(3))), ("logs", stops_after(Some(1)))]);
     node.delete(30);
@@ -57,7 +57,7 @@ fn sidecars_end_last_and_in_the_opposite_order() {
 }
 
 #[test]
-fn sidecars_hear_of_the_end_though_others_use_up_the_grace() {
+fn sidecars_get_stop_signal_even_after_grace_period_expires() {
     let mut node = started("Always", &[("main", stops_after(None))]);
     node.delete(10);
     node.run_until("gone", |node| node.forgotten);
@@ -66,7 +66,7 @@ fn sidecars_hear_of_the_end_though_others_use_up_the_grace() {
 }
 
 #[test]
-fn sidecars_are_started_again_and_have_no_say_in_how_the_pod_ends() {
+fn sidecars_restart_and_do_not_affect_pod_phase() {
     let mut node =
         started("Never", &[("main", Behaviour::exit(20, 0)), ("logs", Behaviour::exit(1, 1))]);
     node.run_until("a crash loop", |node| node.waiting_reason("logs").is_some());

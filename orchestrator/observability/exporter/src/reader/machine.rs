@@ -1,4 +1,4 @@
-//! What the machine has said, as its flight recorder has it: also the end of a boot that could send no more, and its panic.
+//! Machine log reader. Reads from the flight recorder, so it also covers the unsent tail and any panic of an earlier boot.
 
 use std::fs;
 use std::path::Path;
@@ -11,24 +11,24 @@ use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, BATCH_LINES, Batch, Kind, Line, Source};
 
-/// How far the recorder is read.
+/// The read position in the flight recorder.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Checkpoint {
-    /// Its id; empty before the first line.
+    /// The boot ID; empty before the first line.
     boot: String,
-    /// When that began, since 1970. Its lines have only the time since then.
+    /// The boot time since the Unix epoch. Line timestamps are relative to it.
     origin: Duration,
-    /// Of the last line, and how many lines had that time.
+    /// The timestamp of the last line read, and the number of lines with that timestamp.
     at: Duration,
     count: usize,
-    /// Sizes and times of all files when nothing was left in them. To compare them is cheap, to read them is not.
+    /// File sizes and modification times when everything had been read. Comparing them is much cheaper than reading the files.
     #[serde(skip)]
     read_all: Vec<(u64, Option<SystemTime>)>,
 }
 
 impl Checkpoint {
-    /// Adds what is new, up to half a batch. Who has no mark begins with the newest boot.
+    /// Adds new lines, up to half a batch. Without a checkpoint, starts with the newest boot.
     pub(super) fn read(&mut self, root: &Path, batch: &mut Batch) {
         let files = files(root);
         if files == self.read_all {
@@ -44,10 +44,10 @@ impl Checkpoint {
         }
     }
 
-    /// Says whether that was all of it.
+    /// Reads one boot's lines and returns whether it reached the end.
     fn read_boot(&mut self, boot: &RecordedBoot, batch: &mut Batch) -> bool {
         if boot.about.boot != self.boot {
-            // The recorder begins some seconds after the kernel; for a boot that was not seen, that has to do.
+            // The recorder starts a few seconds after the kernel, but its start time is the best estimate for an unobserved boot.
             let origin = Duration::from_secs(boot.about.began);
             *self = Self { boot: boot.about.boot.clone(), origin, ..Self::default() };
         }
@@ -59,7 +59,7 @@ impl Checkpoint {
         let next = match self.count.checked_sub(1).map(|last| same.nth(last)) {
             None => 0,
             Some(Some((last, _))) => last + 1,
-            // It has made room for later ones.
+            // The checkpointed line has been rotated out.
             Some(None) => said.iter().position(|line| line.at > self.at).unwrap_or(said.len()),
         };
         let mut end = next;
@@ -90,7 +90,7 @@ impl Checkpoint {
     }
 }
 
-/// When this boot began, by the clock as it is now: it may have been set since.
+/// Returns the boot time according to the current clock, which may have been adjusted since boot.
 fn this_origin() -> Option<Duration> {
     let uptime = fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
     SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::try_from_secs_f64(uptime).ok()?)

@@ -1,7 +1,7 @@
-//! Which logs of pods there are, and whose turn it is: `NAMESPACE_POD_UID/CONTAINER/ATTEMPT.log`.
+//! Pod log discovery and round-robin reading of `NAMESPACE_POD_UID/CONTAINER/ATTEMPT.log`.
 //!
-//! A pod's folder keeps its name when the pod is deleted and it is moved aside, and so it keeps its marks. There it is read to its end, and
-//! then never looked into again.
+//! A deleted pod's directory is moved aside under the same name, so its checkpoints stay valid. It is read to the end and then never
+//! scanned again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,28 +14,28 @@ use super::rotated_log::{Checkpoint, Log};
 use super::{BATCH_LINES, Batch, Container, Source};
 use crate::LogDirs;
 
-/// How far the logs of all pods are read.
+/// The read positions of all pod logs.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PodCheckpoints {
-    /// By the pod's folder, and by `CONTAINER/ATTEMPT`.
+    /// Checkpoints by pod directory, then by `CONTAINER/ATTEMPT`.
     open: BTreeMap<String, BTreeMap<String, Checkpoint>>,
-    /// The folders of deleted pods of which all is read.
+    /// The directories of deleted pods that have been fully read.
     done: BTreeSet<String>,
-    /// Who has filled the last batch. The next begins behind it: one that says much keeps nobody waiting.
+    /// The container read last. The next batch starts after it, so that a noisy container cannot starve the others.
     #[serde(skip)]
     last: Option<Container>,
 }
 
 impl PodCheckpoints {
-    /// Adds what is new, as far as there is room; says whether a pod is done with.
+    /// Adds new lines until the batch is full. Returns whether a deleted pod's logs were finished.
     pub(super) fn read(
         &mut self,
         folders: &LogDirs,
         excluded: &BTreeSet<String>,
         batch: &mut Batch,
     ) -> io::Result<bool> {
-        // In this order one that is moved meanwhile is seen twice, rather than never.
+        // In this order, a directory that is moved concurrently is seen twice rather than missed.
         let mut all = BTreeMap::new();
         for (folder, is_closed) in [(&folders.pods, false), (&folders.deleted_pods, true)] {
             let found = match entries(folder) {
@@ -50,7 +50,7 @@ impl PodCheckpoints {
         all.retain(|name, _| !self.done.contains(name) && !is_excluded(name));
         let (mut logs, mut ending) = (Vec::new(), BTreeSet::new());
         for (name, (path, is_closed)) in &all {
-            // It may just have been moved.
+            // The directory may have just been moved.
             let Ok(own) = logs_of(name, path, *is_closed) else { continue };
             if let Some(marks) = self.open.get_mut(name) {
                 marks.retain(|key, _| own.keys().any(|container| key_of(container) == *key));
@@ -73,7 +73,7 @@ impl PodCheckpoints {
         Ok(!ending.is_empty())
     }
 
-    /// Says whether the log had more.
+    /// Reads from one log and returns whether it had new data.
     fn take(
         &mut self,
         folder: &str,
@@ -99,7 +99,7 @@ fn key_of(container: &Container) -> String {
 
 fn logs_of(name: &str, folder: &Path, is_closed: bool) -> io::Result<BTreeMap<Container, Log>> {
     let mut logs = BTreeMap::new();
-    // No name has an underscore.
+    // Kubernetes names never contain an underscore.
     let [namespace, pod, uid] = name.split('_').collect::<Vec<_>>()[..] else { return Ok(logs) };
     for (container, folder) in entries(folder)? {
         for (file, _) in entries(&folder)? {

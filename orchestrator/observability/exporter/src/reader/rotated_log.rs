@@ -1,4 +1,4 @@
-//! One log of a container, which its shim writes and rotates meanwhile: `0.log`, and before it `0.log.1`, `0.log.2` and so on.
+//! Reader for a container log that the shim writes and rotates concurrently: `0.log`, and the older `0.log.1`, `0.log.2` and so on.
 
 use std::fs::File;
 use std::io;
@@ -11,33 +11,33 @@ use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, Kind, Line};
 
-/// A line that its container has written in pieces is joined up to this length.
+/// Partial log entries are joined into lines up to this length.
 const LINE_BYTES: usize = 64 * 1024;
-/// For the rest of a line that is begun. A prompt has none.
+/// Time to wait for the rest of a partial line. A prompt is never completed.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// `2026-11-21T10:34:28.123456789Z`
+/// The length of a timestamp such as `2026-11-21T10:34:28.123456789Z`.
 const TIME_BYTES: usize = 30;
 
-/// How far a log is read.
+/// The read position in a log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     inode: u64,
-    /// The time of the part's first entry: its inode goes to a later part when it is removed.
+    /// The timestamp of the file's first entry. Detects reuse of the inode by a later file.
     begins: String,
     offset: u64,
 }
 
-/// See the module.
+/// A container log and its rotated files.
 pub(super) struct Log {
     pub(super) path: PathBuf,
-    /// The number of its oldest part.
+    /// The rotation number of the oldest file.
     pub(super) oldest: u8,
-    /// Whether nothing is written to it any more.
+    /// True if the log is no longer written to.
     pub(super) is_closed: bool,
 }
 
 impl Log {
-    /// Some lines behind a mark, and the mark behind them; `None` if there is nothing for now.
+    /// Returns the lines after a checkpoint and the new checkpoint, or `None` if there is no new data.
     pub(super) fn read(
         &self,
         mark: Option<&Checkpoint>,
@@ -49,7 +49,7 @@ impl Log {
             return Ok(None);
         }
         let mut parts = self.parts()?;
-        // A part that is gone was older than all that are left.
+        // If the checkpoint's file is gone, it was older than all remaining files.
         if let Some(mark) = mark
             && let Some(own) = parts.iter().position(|(_, it)| it.is_of_part(mark))
         {
@@ -65,7 +65,7 @@ impl Log {
             let is_cut = (text.len() as u64) < left;
             let goes_on = is_cut || (parts.is_empty() && is_fresh && !self.is_closed);
             let (lines, used) = lines(&text, most, goes_on);
-            // No entry is so long: a power cut has left it.
+            // No valid entry is this long; skip the garbage left by a power failure.
             let used = if used == 0 && is_cut { text.len() } else { used };
             if used > 0 {
                 mark.offset = mark.offset.saturating_add(used as u64);
@@ -75,8 +75,8 @@ impl Log {
         Ok(None)
     }
 
-    /// Those that have an entry, the newest first, each with a mark at its beginning. They are opened in the direction in which a rotation
-    /// moves them, so one may be met twice and none is missed.
+    /// Opens the non-empty files, newest first, each with a checkpoint at its start. This follows the direction of rotation, so a file may
+    /// be seen twice but is never missed.
     fn parts(&self) -> io::Result<Vec<(File, Checkpoint)>> {
         let mut parts: Vec<(File, Checkpoint)> = Vec::new();
         for age in 0..=self.oldest.saturating_add(1) {
@@ -102,7 +102,7 @@ impl Checkpoint {
     }
 }
 
-/// About `most` lines of these entries, and how many bytes they took. If the text `goes_on`, a line that is begun is left for later.
+/// Parses about `most` lines and returns them with the bytes consumed. If `goes_on` is set, a trailing partial line is left for later.
 fn lines(text: &[u8], most: usize, goes_on: bool) -> (Vec<Line>, usize) {
     let line = |(first, text): (LogEntry<'_>, Vec<u8>)| Line {
         time: first.time.parse().unwrap_or_default(),
@@ -121,7 +121,7 @@ fn lines(text: &[u8], most: usize, goes_on: bool) -> (Vec<Line>, usize) {
                 break;
             }
             begun.get_or_insert((entry, Vec::new())).1.extend_from_slice(entry.text);
-            // By what the entries take, not their texts: a line may come letter by letter.
+            // Measure raw entries rather than their text, since a line may arrive one character per entry.
             let is_long = seen + raw.len() - used >= LINE_BYTES;
             lines.extend(begun.take_if(|_| !entry.partial || is_long).map(line));
         }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_joined_and_a_line_that_is_begun_waits_while_more_may_come() {
+    fn partial_entries_are_joined_and_incomplete_line_is_deferred() {
         let whole = entries(&["stdout P a", "stdout F b", "stdout P c", "stderr F d", "torn"]);
         let text = [whole.clone(), entries(&["stdout P e"]), b"2026-".to_vec()].concat();
         let read = |most, goes_on| {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_an_end_holds_nothing_up() {
+    fn unterminated_line_does_not_stall_reader() {
         let text = entries(&["stdout P x"; 3000]);
         let (lines, used) = lines(&text, 9, true);
         assert!(used >= LINE_BYTES, "{used}");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_not_taken_for_one_of_a_later_part_with_the_same_inode() {
+    fn checkpoint_detects_inode_reuse() {
         let folder = tempfile::tempdir().expect("a folder");
         let log = Log { path: folder.path().join("0.log"), oldest: 0, is_closed: true };
         std::fs::write(&log.path, entries(&["stdout F a"])).expect("a log");

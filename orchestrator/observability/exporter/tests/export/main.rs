@@ -1,4 +1,4 @@
-//! The shipper between real files and receivers on loopback.
+//! Exporter integration tests with real log files and receivers on loopback.
 
 mod receivers;
 
@@ -23,7 +23,7 @@ use receivers::{Otlp, listener, tls};
 
 const WEB: &str = "shop_web-5d-x_u1";
 
-/// Only a hang takes this long.
+/// Awaits a future with a timeout that only a hang would reach.
 async fn soon<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
 }
@@ -73,7 +73,7 @@ impl Machine {
         Self { shipper, running: JoinSet::new(), _disk: disk }
     }
 
-    /// Ends what runs, wherever it is, and begins anew.
+    /// Aborts the running export and starts a new one.
     async fn ship(&mut self, spec: Value) {
         self.running.shutdown().await;
         let export: ExportConfig = serde_json::from_value(spec).expect("a spec");
@@ -81,7 +81,7 @@ impl Machine {
         self.running.spawn(async move { shipper.ship(&export).await });
     }
 
-    /// Writes as a shim does, at this second.
+    /// Writes log entries in the shim's format, timestamped with this second.
     fn write(&self, pod: &str, second: u8, lines: &[impl AsRef<str>]) -> PathBuf {
         let folder = self.shipper.folders.pods.join(pod).join("app");
         fs::create_dir_all(&folder).expect("a folder");
@@ -124,7 +124,7 @@ fn attributes(of: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn lines_come_by_tls_to_a_service_with_whose_they_are() {
+async fn logs_are_sent_to_service_over_tls_with_pod_attributes() {
     let (mut machine, (acceptor, bundle)) = (Machine::new(), tls("collector.watch.svc"));
     let mut receiver = Otlp::start(Some(acceptor)).await;
     machine.write(WEB, 0, &["hello"]);
@@ -154,7 +154,7 @@ async fn lines_come_by_tls_to_a_service_with_whose_they_are() {
 }
 
 #[tokio::test]
-async fn what_is_rotated_and_put_away_while_a_receiver_fails_comes_once_and_in_order() {
+async fn logs_rotated_or_moved_during_outage_arrive_once_in_order() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
     let lines: Vec<String> = (0..9000).map(|number| number.to_string()).collect();
     let log = machine.write(WEB, 0, &lines[..3000]);
@@ -175,7 +175,7 @@ async fn what_is_rotated_and_put_away_while_a_receiver_fails_comes_once_and_in_o
 }
 
 #[tokio::test]
-async fn a_node_that_begins_anew_goes_on_behind_what_was_taken() {
+async fn restarted_exporter_resumes_after_accepted_lines() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
     machine.say("b0", &[(1, "before anybody wanted it")]);
     machine.say("b1", &[(1, "one"), (1, "two")]);
@@ -192,7 +192,7 @@ async fn a_node_that_begins_anew_goes_on_behind_what_was_taken() {
 }
 
 #[tokio::test]
-async fn one_that_says_much_or_is_refused_keeps_nobody_waiting() {
+async fn noisy_container_or_rejected_batch_does_not_block_others() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
     machine.write("a_loud_u", 0, &["noise"; 10_000]);
     machine.write("b_quiet_u", 0, &["a word"]);
@@ -204,7 +204,7 @@ async fn one_that_says_much_or_is_refused_keeps_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn spans_come_if_they_are_wanted() {
+async fn spans_are_exported_when_enabled() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
     let mut spec = to(&receiver);
     (spec["otlp"]["logs"], spec["otlp"]["traces"]) =
@@ -232,7 +232,7 @@ async fn spans_come_if_they_are_wanted() {
 const MESSAGE: &str = r#"<14>1 2026-11-21T10:00:00.000000Z n1 app - stdout [k8s@32473 namespace="shop" pod="web-5d-x" uid="u1" container="app"] héllo"#;
 
 #[tokio::test]
-async fn syslog_comes_again_until_its_receiver_has_read_it_whatever_the_other_does() {
+async fn syslog_retries_until_read_independently_of_otlp() {
     let (mut machine, mut silent) = (Machine::new(), Otlp::start(None).await);
     let (listener, port) = listener().await;
     machine.write(WEB, 0, &["héllo"]);
@@ -253,7 +253,7 @@ async fn syslog_comes_again_until_its_receiver_has_read_it_whatever_the_other_do
 }
 
 #[tokio::test]
-async fn syslog_by_tls_comes_only_to_who_has_the_name() {
+async fn syslog_over_tls_verifies_server_name() {
     let (mut machine, (acceptor, bundle)) = (Machine::new(), tls("collector.watch.svc"));
     let (listener, port) = listener().await;
     machine.say("b1", &[(2, "a disk is gone")]);
@@ -264,7 +264,7 @@ async fn syslog_by_tls_comes_only_to_who_has_the_name() {
     assert!(soon(greet()).await.is_err());
     machine.ship(to("collector.watch.svc")).await;
     let mut text = String::new();
-    // The first may have tried once more.
+    // The first export may have retried once more.
     while text.is_empty() {
         let Ok(mut stream) = soon(greet()).await else { continue };
         stream.read_to_string(&mut text).await.expect("all of it");
@@ -273,9 +273,9 @@ async fn syslog_by_tls_comes_only_to_who_has_the_name() {
 }
 
 #[tokio::test]
-async fn datagrams_wait_while_nobody_listens_and_are_cut_to_fit() {
+async fn udp_syslog_retries_closed_port_and_truncates_datagrams() {
     let mut machine = Machine::new();
-    // One that is connected to another has the port, and hears nobody else.
+    // A socket connected elsewhere holds the port but receives nothing from the exporter.
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     socket.connect("127.0.0.1:9").await.expect("connected");
     let address = socket.local_addr().expect("bound");

@@ -1,4 +1,4 @@
-//! Receivers on loopback. Each hands what it gets to the test.
+//! Test receivers on loopback that pass each request to the test.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 use crate::soon;
 
-/// A request that waits for its status.
+/// A request that waits for the test to choose its response status.
 pub(crate) struct ReceivedRequest {
     pub(crate) head: Parts,
     pub(crate) body: Value,
@@ -40,7 +40,7 @@ pub(crate) async fn listener() -> (TcpListener, u16) {
     (listener, port)
 }
 
-/// One that shows a certificate for this name, and the `caBundle` that has it.
+/// Returns a TLS acceptor with a certificate for this name, and the matching `caBundle`.
 pub(crate) fn tls(name: &str) -> (TlsAcceptor, String) {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -75,7 +75,7 @@ impl Otlp {
         soon(self.posted.recv()).await.expect("it listens")
     }
 
-    /// Takes batches until they have had so many lines.
+    /// Accepts batches until `count` lines have arrived.
     pub(crate) async fn take(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
@@ -86,7 +86,7 @@ impl Otlp {
 }
 
 impl ReceivedRequest {
-    /// Gives its lines.
+    /// Responds with this status and returns the request's log lines.
     pub(crate) fn answer(self, status: u16) -> Vec<String> {
         let _ = self.status.send(status);
         let resources = self.body["resourceLogs"].as_array().into_iter().flatten();

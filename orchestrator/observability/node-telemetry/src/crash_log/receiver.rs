@@ -1,4 +1,4 @@
-//! Keeping what other machines say, in bounded room and no faster than it is worth.
+//! Crash log receiver: stores other machines' logs, with bounded disk usage and a rate limit.
 
 use std::fs;
 use std::io;
@@ -18,32 +18,32 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Boot, FRAME_BYTES, KEEPERS, LogAck, LogMessage, PATIENCE, keepers};
 
-/// Enough to see a machine's death behind two attempts to start it again.
+/// Boots kept per machine: enough to see a crash after two restart attempts.
 const BOOTS: usize = 3;
-/// Each machine keeps two others; more come when machines are added, or cannot keep what they should.
+/// Maximum number of machines whose logs are kept. Normally there are two; more when machines are added or other receivers refuse.
 const MACHINES_MAX: usize = 8;
-/// A machine that boots is heard out within seconds, and one that never stops talking does not wear the disk out.
+/// Rate limit. A boot log transfers within seconds, and a noisy machine cannot wear out the disk.
 const BYTES_PER_SECOND: u32 = 64 * 1024;
 
-/// What this machine keeps of others.
+/// The crash logs that this machine stores for its peers.
 pub struct PeerLogs {
     /// This machine's name.
     pub name: String,
-    /// A folder for each of the others.
+    /// Contains one subdirectory per peer.
     pub folder: PathBuf,
     /// All machines.
     pub machines: watch::Receiver<MachineDirectory>,
 }
 
 impl PeerLogs {
-    /// Keeps what the machine of this name says, whose key has been checked, until its session ends.
+    /// Stores the log of the named, already authenticated machine until the session ends.
     pub async fn serve(
         self: &Arc<Self>,
         mut session: impl Session,
         machine: &str,
     ) -> Result<(), FrameError> {
         let LogMessage::Boot(boot) = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? else {
-            return Err(io::Error::other("it does not say which boot it is about").into());
+            return Err(io::Error::other("crash log session did not start with a Boot message").into());
         };
         let (me, of) = (Arc::clone(self), machine.to_owned());
         let mut kept = beside(move || me.begin(&of, boot)).await;
@@ -57,10 +57,10 @@ impl PeerLogs {
             };
             let noted = LogAck::Kept { until: writer.until() };
             frame::say(&mut session, &noted, PATIENCE).await?;
-            // No time limit: a machine may have nothing to say for days.
+            // No timeout: a machine may log nothing for days.
             let said = frame::read(&mut session, FRAME_BYTES).await?;
             let LogMessage::Lines(lines) = postcard::from_bytes(&said)? else {
-                return Err(io::Error::other("it begins another boot").into());
+                return Err(io::Error::other("crash log session sent a second Boot message").into());
             };
             let bytes = u32::try_from(said.len()).unwrap_or(u32::MAX);
             let pause = Duration::from_secs(bytes.into()).checked_div(BYTES_PER_SECOND);
@@ -83,7 +83,7 @@ impl PeerLogs {
         Writer::begin(&root, &BootInfo { boot: id, version, kernel, began: now.as_secs() }, BOOTS)
     }
 
-    /// Forgets a machine, if there are as many as may be.
+    /// Deletes one machine's logs if the machine limit is reached.
     fn make_room(&self) -> io::Result<()> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let kept: Vec<String> =
@@ -96,7 +96,7 @@ impl PeerLogs {
     }
 }
 
-/// One that is gone, or else one that others are to keep.
+/// Picks the logs to evict: those of a removed machine, or else of one assigned to other receivers.
 fn least_wanted<'a>(
     kept: &'a [String],
     me: &str,
@@ -109,14 +109,14 @@ fn least_wanted<'a>(
 
 fn write(mut writer: Writer, lines: Vec<Line>) -> io::Result<Writer> {
     for mut line in lines {
-        // Whoever reads it has a terminal.
+        // Strip control characters, because the log is displayed in terminals.
         line.text.retain(|letter| !letter.is_control());
         writer.line(&line)?;
     }
     Ok(writer)
 }
 
-/// Does what a disk may hold up.
+/// Runs disk I/O on a blocking thread.
 async fn beside<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -129,11 +129,11 @@ mod tests {
     use podium_uplink::machine_directory::Entry;
 
     #[test]
-    fn who_is_gone_or_kept_by_others_makes_room_first() {
+    fn eviction_prefers_removed_or_reassigned_machines() {
         let entry = |name: &str| (name.to_owned(), Entry { key: vec![1], ..Entry::default() });
         let machines: MachineDirectory = ["n1", "n2", "n3", "n4", "n5"].map(entry).into();
         let kept = |names: &[&str]| names.iter().copied().map(str::to_owned).collect::<Vec<_>>();
-        // n4 keeps what n2 and n3 say.
+        // n4 stores the logs of n2 and n3.
         assert_eq!(least_wanted(&kept(&["n2", "n3"]), "n4", &machines), None);
         let others = kept(&["n2", "n1", "n3"]);
         assert_eq!(least_wanted(&others, "n4", &machines), Some(&others[1]));

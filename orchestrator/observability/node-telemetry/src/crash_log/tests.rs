@@ -16,7 +16,7 @@ fn machines(names: &[&str]) -> MachineDirectory {
 }
 
 #[test]
-fn each_machine_keeps_what_the_two_before_it_say() {
+fn each_machine_stores_logs_of_its_two_predecessors() {
     let mut four = machines(&["n1", "n2", "n3", "n4"]);
     let of = |name: &str, machines: &MachineDirectory| -> Vec<String> {
         keepers(name, machines).take(KEEPERS).map(str::to_owned).collect()
@@ -24,14 +24,14 @@ fn each_machine_keeps_what_the_two_before_it_say() {
     assert_eq!(of("n1", &four), ["n2", "n3"]);
     assert_eq!(of("n3", &four), ["n4", "n1"]);
     assert_eq!(of("n4", &four), ["n1", "n2"]);
-    // It was expelled.
+    // n4 was expelled.
     four.insert("n4".to_owned(), Entry::default());
     assert_eq!(of("n3", &four), ["n1", "n2"]);
     assert!(of("n1", &machines(&["n1"])).is_empty());
 }
 
 #[test]
-fn what_machines_say_to_each_other_stays_readable() {
+fn crash_log_wire_format_is_stable() {
     let boot = Boot {
         id: "b".to_owned(),
         version: "0.2.0".to_owned(),
@@ -58,7 +58,7 @@ fn what_machines_say_to_each_other_stays_readable() {
     }
 }
 
-/// A kernel, as far as it speaks. Each time that its log is opened, it says everything from the start.
+/// A fake kernel log. Each new reader receives all records from the start.
 #[derive(Default)]
 struct Kernel {
     said: Vec<String>,
@@ -69,7 +69,7 @@ impl Kernel {
     fn say(&mut self, text: &str) {
         let record = format!("6,0,{},-;{text}\n", (self.said.len() + 1) * 1000);
         for reader in &self.readers {
-            // One may be closed.
+            // The reader may be closed.
             let _ = reader.send(record.as_bytes());
         }
         self.said.push(record);
@@ -99,7 +99,7 @@ impl TestReceiver {
         Self { folder, copies: Arc::new(copies) }
     }
 
-    /// A session of this machine, which ends with the task.
+    /// Starts a replication session from this machine, which lasts as long as the task.
     fn hears(
         &self,
         machine: &'static str,
@@ -112,7 +112,7 @@ impl TestReceiver {
         tokio::spawn(async move { tell_on(here, &boot, log).await })
     }
 
-    /// Waits until the newest boot of n1 has so many lines.
+    /// Waits until the newest boot of n1 has `count` lines.
     async fn has(&self, count: usize) -> Vec<String> {
         let known = async {
             loop {
@@ -134,7 +134,7 @@ fn boot(id: &str) -> Boot {
 }
 
 #[tokio::test]
-async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
+async fn lines_are_stored_once_across_reconnects() {
     let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
     kernel.say("one");
     kernel.say("two");
@@ -168,7 +168,7 @@ async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
 }
 
 #[tokio::test]
-async fn who_cannot_keep_it_says_so() {
+async fn receiver_refuses_log_that_it_cannot_store() {
     let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
     std::fs::write(keeper.folder.path().join("n1"), "in the way").expect("a file");
     let told = keeper.hears("n1", boot("a"), kernel.log());

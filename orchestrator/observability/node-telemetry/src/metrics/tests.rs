@@ -32,7 +32,7 @@ async fn of_voter(store: &Arc<dyn StoreHandle>, metrics: Arc<VoterMetrics>) -> S
     server.own_metrics().await.expect("its metrics").collect()
 }
 
-/// By the job that `examples/monitoring/prometheus.yaml` has for it.
+/// Returns the output of every endpoint, with its job name from `examples/monitoring/prometheus.yaml`.
 async fn all_pages() -> Vec<(&'static str, String)> {
     let store = store();
     let (pods, deleted_pods, recorder, bookmarks) = Default::default();
@@ -65,7 +65,7 @@ async fn all_pages() -> Vec<(&'static str, String)> {
 }
 
 #[tokio::test]
-async fn every_metric_that_the_dashboard_asks_for_is_served_under_its_job() {
+async fn every_dashboard_metric_is_served_under_its_job() {
     let mut served = BTreeSet::new();
     for (job, text) in all_pages().await {
         for (name, kind) in
@@ -92,7 +92,7 @@ async fn every_metric_that_the_dashboard_asks_for_is_served_under_its_job() {
 }
 
 #[tokio::test]
-async fn the_leader_tells_which_pods_wait_for_its_scheduler_and_what_that_has_tried() {
+async fn leader_reports_pending_pods_and_scheduling_attempts() {
     let store = store();
     let put = |name: usize| {
         let key = podium_types::ObjectKey::new(

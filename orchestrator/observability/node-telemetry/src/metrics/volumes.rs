@@ -1,4 +1,4 @@
-//! How the cluster's replicated volumes stand, in sums: which one it is, its claim says.
+//! Aggregate health metrics for replicated volumes. The state of an individual volume is reported on its PVC.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const STATES: [(VolumeHealth, &str); 3] = [
     (VolumeHealth::Closed, "closed"),
 ];
 
-/// All are zero on a voter that does not lead, so that a sum over all voters is right.
+/// Writes the metrics. They are zero on followers, so that a sum over all voters is correct.
 pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
     let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
     let stored = state.range(&prefix).take_while(|_| leads);
@@ -37,13 +37,13 @@ pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
         }
         standings.push(VolumeHealth::of(&volume, |node| ready.get(node) == Some(&true)));
     }
-    page.gauge("podium_replicated_volumes", "Volumes with all, fewer or no copies in sync.");
+    page.gauge("podium_replicated_volumes", "Replicated volumes by state: all, some or no replicas in sync.");
     for (standing, state) in STATES {
         page.count(
             &[("state", state)],
             standings.iter().filter(|it| **it == standing).count() as u64,
         );
     }
-    page.gauge("podium_replicated_behind_bytes", "What their copies are known to lack.");
+    page.gauge("podium_replicated_behind_bytes", "Known replication lag of all volume replicas, in bytes.");
     page.count(&[], behind);
 }

@@ -1,4 +1,4 @@
-//! What a voter knows beside its API: its disk and its leaders by the names of etcd, and the scheduler by those of kube-scheduler.
+//! Control-plane metrics of a voter: disk syncs and leader changes under etcd's metric names, and scheduling under kube-scheduler's.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,11 +9,11 @@ use podium_leader::SchedulingAttempts;
 use podium_store::{StoreHandle, View};
 use podium_telemetry::{Exposition, Histogram};
 
-/// Between two looks at an election, which is mostly over by the first.
+/// Poll interval during a leader election, which usually finishes within one interval.
 const ELECTION: Duration = Duration::from_millis(200);
 const RESULTS: [&str; 3] = ["scheduled", "unschedulable", "error"];
 
-/// See the module.
+/// Store, scheduler and controller metrics of one voter.
 pub struct VoterMetrics {
     store: Arc<dyn StoreHandle>,
     counts: Mutex<Counts>,
@@ -21,17 +21,17 @@ pub struct VoterMetrics {
 
 #[derive(Clone, Copy, Default)]
 struct Counts {
-    /// By [`RESULTS`].
+    /// Scheduling attempts, indexed like [`RESULTS`].
     attempts: [Histogram; 3],
-    /// The terms that were seen to have a leader, and the last of them.
+    /// The number of Raft terms observed with a leader, and the latest such term.
     leaders: u64,
     term: Option<u64>,
-    /// As it was when this voter last led.
+    /// The backlog from when this voter was last the leader.
     backlog: Backlog,
 }
 
 impl VoterMetrics {
-    /// Counts leaders from now on. It is woken by elections, and by nothing else.
+    /// Starts counting leader changes. Only elections wake the task.
     pub fn start(store: Arc<dyn StoreHandle>) -> Arc<Self> {
         let metrics = Arc::new(Self { store, counts: Mutex::default() });
         let counting = Arc::clone(&metrics);
@@ -62,7 +62,7 @@ impl VoterMetrics {
         self.counts().backlog = backlog;
     }
 
-    /// Says whether there is one.
+    /// Counts a new leader, if any, and returns whether a leader is known.
     fn look_for_leader(&self) -> bool {
         let status = self.store.status();
         let mut counts = self.counts();
@@ -84,27 +84,27 @@ impl ExtraMetrics for VoterMetrics {
         self.look_for_leader();
         let Counts { attempts, leaders, backlog, .. } = *self.counts();
         let syncs = podium_membership::fsync_latency::histogram();
-        page.counter("etcd_server_leader_changes_seen_total", "Leaders, with the first.");
+        page.counter("etcd_server_leader_changes_seen_total", "Leader changes seen, including the first election.");
         page.count(&[], leaders);
-        page.histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the store's log.");
+        page.histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of fsync on the store's write-ahead log.");
         page.times(&[], &syncs);
         let results = || RESULTS.into_iter().zip(&attempts);
-        page.counter("scheduler_schedule_attempts_total", "Pods that it has tried to place.");
+        page.counter("scheduler_schedule_attempts_total", "Attempts to schedule pods, by result.");
         results().for_each(|(result, times)| page.count(&[("result", result)], times.count()));
-        let help = "For each of them, the pass in which it was tried, with its writes.";
+        let help = "Duration of the scheduling cycle of each attempt, including its writes.";
         page.histogram("scheduler_scheduling_attempt_duration_seconds", help);
         results().for_each(|(result, times)| page.times(&[("result", result)], times));
         super::volumes::write(page, state, self.store.standing().leads);
-        // So that a sum over all voters is right.
+        // Followers report zero, so that a sum over all voters is correct.
         let Backlog { keys, pods, behind, .. } =
             if self.store.standing().leads { backlog } else { Backlog::default() };
-        page.gauge("podium_controllers_queued_keys", "Objects that wait to be looked at.");
+        page.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
         page.count(&[], keys as u64);
-        page.gauge("podium_controllers_behind_seconds", "How long the oldest work has waited.");
+        page.gauge("podium_controllers_behind_seconds", "Age of the oldest queued controller work, in seconds.");
         page.count(&[], behind.as_secs());
-        page.counter("podium_controllers_untold_events_total", "Normal Events that were left out.");
+        page.counter("podium_controllers_untold_events_total", "Events of type Normal that were dropped.");
         page.count(&[], backlog.untold);
-        page.gauge("scheduler_pending_pods", "Pods without a node; told by who leads.");
+        page.gauge("scheduler_pending_pods", "Unscheduled pods, by queue. Reported by the leader.");
         for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pods) {
             page.count(&[("queue", queue)], pods as u64);
         }

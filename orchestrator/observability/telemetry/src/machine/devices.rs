@@ -1,24 +1,24 @@
-//! Links (proc_net(5)) and disks (the kernel's `admin-guide/iostats`).
+//! Network interface metrics (proc_net(5)) and disk metrics (the kernel's `admin-guide/iostats`).
 
 use super::numbers;
 use crate::Exposition;
 
-/// Sectors have this size there, whatever the disk's are.
+/// The sector size in diskstats, regardless of the disk's real sector size.
 const SECTOR_BYTES: f64 = 512.0;
 
-/// The name behind `node_disk_`, the column behind the disk's name, and its unit.
+/// The name after `node_disk_`, the column index after the device name, the unit factor and the help text.
 const DISK: [(&str, usize, f64, &str); 8] = [
     ("reads_completed_total", 0, 1.0, "Reads."),
-    ("read_bytes_total", 2, SECTOR_BYTES, "What was read."),
-    ("read_time_seconds_total", 3, 0.001, "How long all reads took."),
+    ("read_bytes_total", 2, SECTOR_BYTES, "Bytes read."),
+    ("read_time_seconds_total", 3, 0.001, "Seconds spent on all reads."),
     ("writes_completed_total", 4, 1.0, "Writes."),
-    ("written_bytes_total", 6, SECTOR_BYTES, "What was written."),
-    ("write_time_seconds_total", 7, 0.001, "How long all writes took."),
-    ("io_time_seconds_total", 9, 0.001, "How long it was busy."),
-    ("io_time_weighted_seconds_total", 10, 0.001, "The same, times what was under way."),
+    ("written_bytes_total", 6, SECTOR_BYTES, "Bytes written."),
+    ("write_time_seconds_total", 7, 0.001, "Seconds spent on all writes."),
+    ("io_time_seconds_total", 9, 0.001, "Seconds spent doing I/O."),
+    ("io_time_weighted_seconds_total", 10, 0.001, "Seconds spent doing I/O, weighted by the requests in flight."),
 ];
 
-/// Each link of a `net/dev`, with its columns: bytes, packets, errors and drops that came from 0 on, those that went from 8 on.
+/// Parses `net/dev` into interfaces and their columns. Bytes, packets, errors and drops start at column 0 for receive and 8 for transmit.
 pub(crate) fn links(text: &str) -> Vec<(&str, Vec<f64>)> {
     let all = text.lines().filter_map(|line| line.split_once(':'));
     all.map(|(name, columns)| (name.trim(), numbers(columns).collect())).collect()
@@ -28,7 +28,7 @@ pub(super) fn network(page: &mut Exposition, text: &str) {
     let links = links(text);
     for (way, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(["bytes", "packets", "errs", "drop"]) {
-            page.counter(&format!("node_network_{way}_{what}_total"), "As the link counts them.");
+            page.counter(&format!("node_network_{way}_{what}_total"), "Network interface statistic.");
             for (device, value) in links.iter().filter_map(|it| Some((it.0, it.1.get(column)?))) {
                 page.value(&[("device", device)], *value);
             }
@@ -56,7 +56,7 @@ pub(super) fn disks(page: &mut Exposition, text: &str) {
     }
 }
 
-/// `vda1` of `vda`, and `nvme0n1p1` of `nvme0n1`. Sums over devices would count them twice.
+/// Detects partitions, such as `vda1` of `vda` or `nvme0n1p1` of `nvme0n1`, which sums over devices would count twice.
 fn is_partition(name: &str, disk: &str) -> bool {
     let between = if disk.ends_with(|it: char| it.is_ascii_digit()) { "p" } else { "" };
     let number = name.strip_prefix(disk).and_then(|rest| rest.strip_prefix(between));
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_with_a_longer_name_is_no_partition() {
+    fn disk_with_longer_name_is_not_a_partition() {
         assert!(is_partition("vda1", "vda") && is_partition("nvme0n1p2", "nvme0n1"));
         assert!(!is_partition("dm-10", "dm-1") && !is_partition("sdaa", "sda"));
     }

@@ -1,4 +1,4 @@
-//! How full the file systems on disks are. Each is told once, where it was mounted first: pods have it in many more places.
+//! Usage metrics for disk-backed filesystems. Each is reported once, at its first mount point, because pods mount it in many more places.
 
 use std::collections::BTreeSet;
 
@@ -6,15 +6,15 @@ use rustix::fs::{StatVfs, statvfs};
 
 use crate::Exposition;
 
-/// The name behind `node_filesystem_`, and where the value is.
+/// A metric's name after `node_filesystem_`, value getter and help text.
 type MetricFamily = (&'static str, fn(&StatVfs) -> u64, &'static str);
 
 const FAMILIES: [MetricFamily; 5] = [
-    ("size_bytes", |it| it.f_blocks.saturating_mul(it.f_frsize), "Its size."),
-    ("free_bytes", |it| it.f_bfree.saturating_mul(it.f_frsize), "What is not used."),
-    ("avail_bytes", |it| it.f_bavail.saturating_mul(it.f_frsize), "The same without its reserve."),
-    ("files", |it| it.f_files, "Its inodes."),
-    ("files_free", |it| it.f_ffree, "Those that are not used."),
+    ("size_bytes", |it| it.f_blocks.saturating_mul(it.f_frsize), "Filesystem size in bytes."),
+    ("free_bytes", |it| it.f_bfree.saturating_mul(it.f_frsize), "Free space in bytes."),
+    ("avail_bytes", |it| it.f_bavail.saturating_mul(it.f_frsize), "Free space in bytes, excluding reserved blocks."),
+    ("files", |it| it.f_files, "Total inodes."),
+    ("files_free", |it| it.f_ffree, "Free inodes."),
 ];
 
 pub(super) fn write(page: &mut Exposition, mounts: &str) {
@@ -22,7 +22,7 @@ pub(super) fn write(page: &mut Exposition, mounts: &str) {
     for line in mounts.lines() {
         let fields: Vec<&str> = line.split(' ').collect();
         let [device, place, kind, options, ..] = fields[..] else { continue };
-        // One behind a network may never answer, and a program behind FUSE names itself as it likes.
+        // Skip network filesystems, which may hang, and FUSE, which can use any device name.
         if device.starts_with("/dev/")
             && !kind.starts_with("fuse")
             && devices.insert(device)
@@ -38,7 +38,7 @@ pub(super) fn write(page: &mut Exposition, mounts: &str) {
             page.count(labels, value(stat));
         }
     }
-    page.gauge("node_filesystem_readonly", "Whether nothing can be written to it.");
+    page.gauge("node_filesystem_readonly", "1 if the filesystem is read-only.");
     for (labels, _, is_read_only) in &all {
         page.count(labels, u64::from(*is_read_only));
     }

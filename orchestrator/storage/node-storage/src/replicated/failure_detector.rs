@@ -1,4 +1,5 @@
-//! Who is away: other nodes, by the cluster's word, and this one, by what it hears.
+//! Failure detector for replicated volumes. Uses Node readiness for other nodes, and voter heartbeats to detect that this node is
+//! partitioned.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -17,25 +18,24 @@ use podium_uplink::machine_directory::MachineDirectory;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A worker's part of the state does not say whether others are Ready, so the API is asked: only about nodes that a volume waits for,
-/// and this often.
+/// The interval for polling Node readiness from the API, since a worker's cache lacks it. Only nodes that a volume waits for are polled.
 const ASK: Duration = Duration::from_secs(5);
-/// An older answer says nothing.
+/// Maximum age of a usable readiness result.
 const BELIEVE: Duration = Duration::from_secs(20);
 
-/// See the module.
+/// Tracks the reachability of this node and of its replication peers.
 pub struct Reachability {
     state: Arc<dyn StoreHandle>,
     client: SharedClient,
     directory: watch::Receiver<MachineDirectory>,
-    /// Of the node's heart, once that beats.
+    /// The node's heartbeat table and start time; set once heartbeats start.
     board: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
     others: Mutex<BTreeMap<String, PeerState>>,
 }
 
 struct PeerState {
     asked_at: Instant,
-    /// When it was last said to be away, unless it was said to be there since.
+    /// The last time the node was reported NotReady; `None` if it has been Ready since.
     away_at: Option<Instant>,
 }
 
@@ -60,7 +60,7 @@ impl Reachability {
         grace().unwrap_or_default()
     }
 
-    /// Whether most voters have been silent for so long that they evict this node's pods, if they live.
+    /// Returns whether a majority of voters has been silent for so long that, if they are running, they are evicting this node's pods.
     pub(super) fn is_cut_off(&self) -> bool {
         let Some((board, began)) = self.board.get() else { return false };
         let directory = self.directory.borrow();
@@ -70,7 +70,7 @@ impl Reachability {
             >= board.timings().silence.saturating_add(self.eviction_grace())
     }
 
-    /// By the last answer, without waiting for the next.
+    /// Returns whether the node was NotReady at the last poll. Does not wait for a refresh.
     pub(super) fn is_away(self: &Arc<Self>, node: &str) -> bool {
         let mut others = self.others();
         others.retain(|_, other| other.asked_at.elapsed() < BELIEVE);
@@ -94,7 +94,7 @@ impl Reachability {
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<String, PeerState>> {
-        // No holder of the lock can leave it half changed.
+        // Lock poisoning is harmless: no holder can leave the map inconsistent.
         self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

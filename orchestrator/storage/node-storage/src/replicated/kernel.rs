@@ -1,4 +1,4 @@
-//! A keeper's words in those of `podium_disks`. All of it blocks, and none of it decides.
+//! Adapter that executes the volume reconciler's operations with `podium_disks`. All calls block, and none makes decisions.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,12 +16,12 @@ use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVE
 use super::Replicator;
 use crate::{need_module, told};
 
-/// Has a file for each block volume that pods may have. The kernel shows that only of file systems.
+/// Holds a marker file for each block volume that pods may be using. The kernel shows this only for filesystems.
 const GIVEN: &str = "/run/podium/given-devices";
 /// The length of one seeding step, which is how long a mount or a snapshot may have to wait for a rebuild.
 const SEED_STEP: Duration = Duration::from_millis(500);
 
-/// How pods are to have the volume.
+/// The volume mode and mount options requested for pods.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MountOptions {
     pub(super) block: bool,
@@ -40,7 +40,7 @@ impl Replicator {
         Ok(ObservedVolume { bytes: seen.bytes, offer: seen.offer, open })
     }
 
-    /// Of [`DiskOperation::Mount`] it gives the folder or the device.
+    /// Runs a disk operation. For [`DiskOperation::Mount`], returns the mount directory or the device.
     pub(super) fn work(
         &self,
         handle: &str,
@@ -114,7 +114,7 @@ impl Replicator {
     fn place(&self, offer: &CopyOffer) -> Result<ReplicaLocation, DriverError> {
         let address = offer.address.parse();
         let address =
-            address.map_err(|_| DriverError(format!("{:?} is no address", offer.address)))?;
+            address.map_err(|_| DriverError(format!("replica address {:?} is not valid", offer.address)))?;
         Ok(ReplicaLocation::Offered {
             address,
             offer: offer.name.clone(),
@@ -138,11 +138,11 @@ fn leg(leg: replicated::RaidMember) -> RaidMember {
     RaidMember { offer: leg.offer, connected: leg.connected, state }
 }
 
-/// The name of an offer, which is all that lets anybody in.
+/// Generates a random name for a replica export. The name is the export's only access credential.
 fn secret() -> Result<String, DriverError> {
     let mut random = [0; 16];
     getrandom::fill(&mut random)
-        .map_err(|error| DriverError(format!("no random bytes: {error}")))?;
+        .map_err(|error| DriverError(format!("cannot generate a random replica export name: {error}")))?;
     Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 

@@ -1,4 +1,5 @@
-//! The loop of one volume: observe, let the keeper plan, begin that, and tell it what has ended.
+//! Reconcile loop of one replicated volume: observes the kernel, gets a plan from the reconciler, starts its operations, and reports their
+//! results.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,45 +27,45 @@ use tokio::time::Instant;
 use super::Replicator;
 use super::kernel::MountOptions;
 
-/// A call of the agent is told after this why it has to wait, and comes again: having looked anew whether the node may have the volume.
+/// Timeout of an agent request. The agent gets the reason for the delay, rechecks that the node may use the volume, and retries.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// After a look at the kernel has failed, as one can while something is being taken down.
+/// Retry delay after reading the kernel state fails, which can happen during teardown.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// What a task is told.
+/// A message to a volume's task.
 pub enum TaskMessage {
-    /// The node's part of the state may have something else of the volume.
+    /// The volume may have changed in the node's cache.
     Changed,
     Wish(MountRequest, MountWaiter),
 }
 
-/// Who waits for a wish.
+/// A caller waiting for a mount or unmount request.
 pub struct MountWaiter {
     pub(super) block: bool,
     pub(super) options: Vec<String>,
     pub(super) answer: std::sync::mpsc::Sender<Result<PathBuf, DriverError>>,
 }
 
-/// What has ended.
+/// The result of a finished operation.
 enum Completion {
-    /// Nothing if it is not known what the store has.
+    /// A store call; `None` if the stored state is unknown.
     Call(Option<Option<Record>>),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
     Gate(IoHoldOperation, Result<(), DriverError>),
 }
 
-/// See the module.
+/// The reconcile task of one volume.
 pub(super) struct Task {
     shared: Arc<Replicator>,
     handle: Arc<str>,
     keeper: VolumeReconciler,
     began: Instant,
     under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
-    /// With the end of its patience.
+    /// The waiting caller and its deadline.
     caller: Option<(MountWaiter, Instant)>,
-    /// What was last mounted for pods.
+    /// The path most recently mounted for pods.
     mounted: PathBuf,
-    /// The last failure that was logged; what fails is tried again and again.
+    /// The last logged failure, kept to suppress duplicates during retries.
     failure: String,
 }
 
@@ -100,7 +101,7 @@ impl Task {
         }
     }
 
-    /// Leaves the table, unless a word has come.
+    /// Removes the task from the task map, unless a message is pending.
     fn retire(&self, words: &UnboundedReceiver<TaskMessage>) -> bool {
         let mut tasks = self.shared.tasks();
         words.is_empty() && tasks.remove(&*self.handle).is_some()
@@ -116,14 +117,14 @@ impl Task {
         }
     }
 
-    /// Gives how long to rest.
+    /// Runs one reconcile pass and returns the delay until the next.
     async fn look(&mut self) -> Duration {
         let (shared, handle) = (Arc::clone(&self.shared), Arc::clone(&self.handle));
         let seen = spawn_blocking(move || shared.observe(&handle)).await;
         let seen = match seen.unwrap_or_else(|error| Err(DriverError(error.to_string()))) {
             Ok(seen) => seen,
             Err(error) => {
-                self.complain(format!("it cannot be looked at: {error}"));
+                self.complain(format!("cannot read the volume's kernel state: {error}"));
                 return AGAIN;
             }
         };
@@ -188,7 +189,7 @@ impl Task {
         match error {
             Some(error) => self.complain(format!("cannot {step}: {error}")),
             None => {
-                tracing::info!(volume = &*self.handle, step, "a step of a replicated volume");
+                tracing::info!(volume = &*self.handle, step, "replicated volume operation completed");
             }
         }
     }
@@ -206,14 +207,14 @@ impl Task {
         let Some(answer) = answer else { return };
         self.keeper.wish(None);
         if let Some((caller, _)) = self.caller.take() {
-            // Its thread waits for nothing else.
+            // The caller's thread is blocked on this reply.
             drop(caller.answer.send(answer.map(|()| self.mounted.clone()).map_err(DriverError)));
         }
     }
 }
 
 impl Replicator {
-    /// What the node's own part of the state has of a volume that it has a copy of.
+    /// Returns the volume from the node's cache, if the node has a replica of it.
     fn local(&self, handle: &str) -> Option<Record> {
         let stored = self.state.local().get(&key(handle).storage_key()).cloned()?;
         self.record(stored.mod_revision.0, serde_json::from_slice(&stored.value).ok()?)
@@ -225,7 +226,7 @@ impl Replicator {
         Some(Record { revision, volume: Arc::new(volume) })
     }
 
-    /// Gives what the store has after the call, if that is known.
+    /// Makes a store call and returns the stored volume afterwards, if known.
     async fn call(&self, handle: &str, call: StoreCall) -> Option<Option<Record>> {
         let key = key(handle);
         if let StoreCall::Commit(Record { revision, volume }, status) = call {
@@ -238,12 +239,12 @@ impl Replicator {
             match self.client.call(update).await {
                 Err(refusal) if refusal.may_pass() => return None,
                 Err(refusal) if !refusal.is("Conflict") && !refusal.is("NotFound") => {
-                    tracing::warn!(volume = handle, %refusal, "a change of the record is refused");
+                    tracing::warn!(volume = handle, %refusal, "ReplicatedVolume status update was rejected");
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        // A refusal has other reasons too, and pods are killed for "no copy": the node's own part of the state has to agree.
+        // Forbidden can have other causes, and concluding that the replica is gone kills pods. The node's cache must therefore agree.
         let is_gone = || self.local(handle).is_none().then_some(None);
         match self.client.get(&key).await {
             Ok(Some(object)) => {
@@ -265,13 +266,13 @@ fn key(handle: &str) -> ObjectKey {
     ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle)
 }
 
-/// Does what may block for as long as a gate holds on a thread that nobody else needs.
+/// Runs work on a dedicated thread, because it may block for as long as I/O is held.
 fn apart<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DriverError> + Send + 'static,
 ) -> impl Future<Output = Result<T, DriverError>> {
     let (tell, told) = oneshot::channel();
     let thread = std::thread::Builder::new().name("mirror".to_owned());
-    // The agent begins tasks when it ends pods.
+    // The agent spawns tasks when it kills pods.
     let runtime = tokio::runtime::Handle::current();
     let work = move || {
         let _inside = runtime.enter();
@@ -280,6 +281,6 @@ fn apart<T: Send + 'static>(
     let started = thread.spawn(work).map(drop);
     async move {
         started.map_err(|error| DriverError(format!("cannot start a thread: {error}")))?;
-        told.await.map_err(|_| DriverError("its thread has crashed".to_owned()))?
+        told.await.map_err(|_| DriverError("the operation's thread panicked".to_owned()))?
     }
 }

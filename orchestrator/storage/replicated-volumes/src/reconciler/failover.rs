@@ -1,7 +1,7 @@
-//! A node on which the volume is closed: when it takes it, the two commits of that, and letting go.
+//! Failover on a node where the volume is closed: when to become the primary, the two takeover commits, and stepping down.
 //!
-//! Pods take it from anybody: who may wish for it is not decided here. To bring copies up to date it is taken only from nobody, or
-//! from a writer that is away and has no pods that could miss it.
+//! A mount request takes the volume from any node; whether the node may mount it is decided elsewhere. A takeover only to resync replicas
+//! requires that there is no primary, or that the primary is down and has no pods that need the volume.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{CopyLag, CopyOrder};
@@ -40,13 +40,13 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Whether a loss is accepted in this epoch, and nobody has gone on from the stale copy yet. That could happen at any later time,
-    /// so nobody writes in this epoch any more, and a copy in sync that returns first begins the next.
+    /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. That could happen at any
+    /// time, so no more writes occur in this epoch, and an in-sync replica that returns first starts the next one.
     pub(super) fn is_given_up(&self) -> bool {
         self.volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == self.volume.status.epoch)
     }
 
-    /// Whether the volume has to be open although no pod wants it.
+    /// Returns whether the volume must be open for a resync or expansion, even without pods.
     pub(super) fn has_chores(&self) -> bool {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
         let waits = |copy: &CopyOrder| {
@@ -54,7 +54,7 @@ impl ReconcilePass<'_> {
                 && status.copy(copy.id).phase == Some(AllotmentPhase::Ready)
                 && !(self.is_away)(&copy.node_name)
         };
-        // Without a file system to freeze, the own copy is copied out while the volume is closed.
+        // With no mounted filesystem to freeze, the local replica is snapshotted while the volume is closed.
         let must_close =
             self.snapshot_due(self.me.id).is_some() && self.volume.is_in_sync(self.me.id);
         !spec.erase && !must_close && (status.bytes < spec.bytes || spec.members().any(waits))
@@ -69,7 +69,7 @@ impl ReconcilePass<'_> {
         (!status.serving || is_replaced) && (self.is_away)(&writer.node_name)
     }
 
-    /// Whether no other copy counts on being written to.
+    /// Returns whether no other replica is in sync or joining.
     fn is_alone(&self) -> bool {
         let mut others = self.volume.spec.members().filter(|it| it.id != self.me.id);
         !others.any(|it| self.counts(it.id)) || planted_bugs::active(Bug::OthersStayInSync)
@@ -81,7 +81,7 @@ impl ReconcilePass<'_> {
         (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
     }
 
-    /// The copies in sync stay so: a predecessor that still runs cannot do without any of them.
+    /// Clears the primary role. In-sync replicas stay in sync, because an old primary that is still running needs all of them to write.
     fn let_go(&mut self) {
         (self.next.writer, self.next.open, self.next.serving) = (None, false, false);
         for copy in &mut self.next.copies {
@@ -89,7 +89,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// A disk that cannot be flushed shows here, while the others are still in sync.
+    /// Fences the old primary. A disk that cannot be flushed is detected here, while the other replicas are still in sync.
     fn fence_predecessor(&mut self) {
         let is_fenced = self.keeper.file.fenced_in == Some(self.volume.status.epoch);
         if is_fenced || planted_bugs::active(Bug::OpenUnfenced) {
@@ -111,7 +111,7 @@ impl ReconcilePass<'_> {
         self.next.copy_mut(id).lag = CopyLag::default();
     }
 
-    /// A commit that is pending could take the volume away again.
+    /// Opens the volume, unless a pending commit could still revoke the primary role.
     fn open(&mut self) {
         if self.keeper.store.pending.is_none() && !self.yields_to_snapshot() {
             let width = if planted_bugs::active(Bug::NoSlotsKept) { 1 } else { self.members() };

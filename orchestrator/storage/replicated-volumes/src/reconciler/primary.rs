@@ -1,4 +1,5 @@
-//! A node on which the volume is open: whether it may go on, and what it does with the volume as a whole.
+//! Primary role: checks whether a node with the volume open may keep writing, and plans volume-wide operations such as expansion and
+//! snapshots.
 
 use std::time::Duration;
 
@@ -8,13 +9,13 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, OpenVolume, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// After a freeze that has led to nothing, pods write for this many times as long.
+/// After an unsuccessful freeze, the filesystem stays thawed for this multiple of the freeze time.
 const THAWED: u32 = 10;
 
 /// Whether the file system is frozen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum FreezeState {
-    /// An earlier keeper may have left it so.
+    /// A previous reconciler may have left the filesystem frozen.
     #[default]
     Unknown,
     None,
@@ -27,15 +28,15 @@ impl ReconcilePass<'_> {
         let is_writer =
             status.writer == Some(self.me.id) || planted_bugs::active(Bug::IgnoreSuccessor);
         if !(is_writer && status.open) {
-            self.keeper.retreat("another node has taken it");
+            self.keeper.retreat("another node has taken over the volume");
         } else if self.is_given_up() {
-            self.keeper.retreat("its loss was accepted");
+            self.keeper.retreat("data loss was accepted for the volume");
         } else if self.volume.spec.erase {
-            self.keeper.retreat("it is being erased");
+            self.keeper.retreat("the volume is being erased");
         } else if self.must_stop_writes(open) {
             self.keeper.retreat("fewer replicas are in sync than minInSyncCopies requires");
         }
-        // What the kernel shows meanwhile says nothing.
+        // Kernel state is unreliable while the volume is opening or closing.
         let is_changing =
             matches!(self.keeper.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close));
         if self.keeper.session.retreat.is_some() || is_changing {
@@ -50,7 +51,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// What the kernel does only while all legs are well.
+    /// Plans the operations that the kernel performs only while all RAID members are in sync.
     fn reshape(&mut self, open: &OpenVolume) {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
         if open.width != self.width(open) {
@@ -70,7 +71,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Another's copy is detached while the file system is frozen; the own one is copied out while it is.
+    /// Takes a snapshot with the filesystem frozen: a remote replica is detached, or the local replica is copied.
     fn take_snapshot(&mut self, open: &OpenVolume) {
         let (now, freeze) = (self.now.monotonic, self.keeper.timings.freeze);
         let order = self.volume.spec.snapshot.as_ref();

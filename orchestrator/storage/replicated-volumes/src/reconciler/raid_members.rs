@@ -1,11 +1,11 @@
-//! What a writer does about each copy: rules 2 and 3 of the crate.
+//! RAID 1 member management on the primary: replica failure and rejoin (rules 2 and 3 in the crate documentation).
 //!
 //! ```text
-//!   in the record    stale ── invited ──► joining ──────────► in sync ──► stale
-//!   in the kernel                           └─ Join ─ InSync ──┘   Held ──┘  └─ GiveUp
-//!                                                                  │  ▲
-//!                                                 a new offer ─────┴──┴── Heal
+//! record:  stale ── invited ──► joining ──────────► in sync ──► stale
+//! kernel:                         └─ join ─ in sync ─┘   held ──┘  └─ drop
 //! ```
+//!
+//! A held member can also recover by reconnecting to a new export.
 
 use std::time::Duration;
 
@@ -16,22 +16,22 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// A copy that fails again and again stalls the writer each time, so it waits twice as long each time, from this.
+/// Initial rejoin backoff. It doubles with each failure, because every failure stalls the primary.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
-/// To about a minute.
+/// Caps the backoff at about a minute.
 const MOST_DOUBLINGS: u32 = 8;
-/// One that has not failed for this long begins anew.
+/// The backoff resets after this long without a failure.
 const FORGIVEN: Duration = Duration::from_secs(120);
-/// How often the record is told how far a copy is, if nothing else is to be told.
+/// The interval for committing resync progress when there are no other changes.
 const PROGRESS: Duration = Duration::from_secs(5);
 
-/// What a writer remembers of one copy.
+/// The primary's in-memory state for one replica.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     hold: Option<IoHold>,
-    /// This keeper has called it joining, and has not tried its offer yet.
+    /// This reconciler marked the replica as joining and has not tried its export yet.
     is_invited: bool,
-    /// It has had a leg, or was to have one, since it last failed.
+    /// The replica has been a member, or a join was attempted, since its last failure.
     is_tried: bool,
     failures: u32,
     failed_at: Duration,
@@ -40,14 +40,14 @@ pub(super) struct Peer {
 #[derive(Debug, Clone, Copy)]
 struct IoHold {
     since: Duration,
-    /// What a failed flush has lost would not be written again.
+    /// A disk error caused the hold. Writes lost in a failed flush would not be replayed.
     is_for_the_disk: bool,
-    /// When the record was first seen to ask for a new offer, or to have one.
+    /// The time when the record was first seen to request or contain a new export.
     heals_since: Option<Duration>,
 }
 
 impl Peer {
-    /// For how long its gate has held. While it is being healed, it is connected before it lets go.
+    /// Returns how long the member's I/O has been held. During a reconnect, the connection comes up before the hold is released.
     pub(super) fn watch(
         &mut self,
         leg: Option<&RaidMember>,
@@ -69,7 +69,7 @@ impl Peer {
         (self.is_invited, self.is_tried) = (false, true);
     }
 
-    /// Whether one that has no leg may be given one.
+    /// Returns whether the replica's rejoin backoff has elapsed.
     fn has_waited(&mut self, now: Duration) -> bool {
         if std::mem::take(&mut self.is_tried) {
             let before =
@@ -88,7 +88,7 @@ impl ReconcilePass<'_> {
             let is_in_sync = self.volume.status.in_sync.contains(&id);
             let hasty = if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
             let is_held = leg.state == RaidMemberState::Held;
-            // A leg that is being laid is taken away when that is over, unless it keeps it from being over.
+            // Drop a member only after its join operation ends, unless its hold is blocking that operation.
             let is_ripe = is_held || !self.is_being_joined(id);
             if (!self.counts(id) && is_ripe) || (is_held && planted_bugs::active(hasty)) {
                 self.todo.gates.insert(0, IoHoldOperation::GiveUp(id));
@@ -104,7 +104,7 @@ impl ReconcilePass<'_> {
             if !volume.status.in_sync.contains(&copy.id) {
                 self.bring_back(copy.id, open);
             } else if !planted_bugs::active(Bug::OthersStayInSync) {
-                self.keeper.retreat("it was left half closed");
+                self.keeper.retreat("the volume was left partially closed");
             }
         }
     }
@@ -113,7 +113,7 @@ impl ReconcilePass<'_> {
         matches!(self.keeper.work(), Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) if *leg == id)
     }
 
-    /// The number of other replicas that stay in sync and whose leg is in one of these states.
+    /// The number of other replicas that stay in sync and whose RAID member is in one of these states.
     pub(super) fn count_others(
         &self,
         id: CopyId,
@@ -128,12 +128,12 @@ impl ReconcilePass<'_> {
             .count()
     }
 
-    /// The leg of a copy in sync.
+    /// Reconciles the RAID member of an in-sync replica.
     fn keep_leg(&mut self, id: CopyId, leg: &RaidMember, open: &OpenVolume) {
         let hold = self.keeper.session.peers.get(&id).and_then(|peer| peer.hold);
         let is_broken =
             leg.state == RaidMemberState::Failed || hold.is_some_and(|it| it.is_for_the_disk);
-        // One that is only cut off is better than one that is broken, and no better than another that is cut off.
+        // A disconnected replica is preferable to a broken one, but not to another disconnected one.
         let enough: &[_] = if is_broken {
             &[RaidMemberState::InSync, RaidMemberState::Held]
         } else {
@@ -146,7 +146,7 @@ impl ReconcilePass<'_> {
         match hold {
             _ if is_broken && is_spare => self.call_stale(id),
             _ if leg.state == RaidMemberState::Failed => {
-                self.keeper.retreat("its last copy has failed")
+                self.keeper.retreat("the volume's last in-sync replica has failed")
             }
             Some(hold) if !is_broken => self.heal_or_call_stale(id, leg, hold, is_spare),
             Some(_) | None => {}
@@ -180,7 +180,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// The leg of a copy that is joining.
+    /// Reconciles the RAID member of a joining replica.
     fn follow_join(&mut self, id: CopyId, leg: &RaidMember) {
         let is_due = self.now.monotonic >= self.keeper.store.committed_at.saturating_add(PROGRESS);
         match leg.state {
@@ -209,7 +209,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// A copy that is not in sync, and has no leg.
+    /// Rejoins a replica that is neither in sync nor a RAID member.
     fn bring_back(&mut self, id: CopyId, open: &OpenVolume) {
         if self.is_being_joined(id) || self.keeper.lanes.gate == Some(IoHoldOperation::GiveUp(id)) {
             return;
@@ -221,7 +221,7 @@ impl ReconcilePass<'_> {
             && said.phase == Some(AllotmentPhase::Ready)
             && said.bytes >= open.bytes
             && !self.is_detached(id);
-        // With a slot for each copy, and none left over from one that has gone.
+        // Requires a slot for each replica, and none left over from a removed one.
         let has_slot =
             open.width == self.width(open) && open.legs.keys().all(|it| self.counts(*it));
         let peer = self.keeper.session.peers.entry(id).or_default();
@@ -239,7 +239,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// For how many copies there must be slots: the kernel forgets what has changed whenever all are filled.
+    /// The required number of RAID slots. The kernel clears its dirty bitmap whenever all slots are filled.
     pub(super) fn width(&self, open: &OpenVolume) -> usize {
         let members = self.volume.spec.members();
         if planted_bugs::active(Bug::NoSlotsKept) {

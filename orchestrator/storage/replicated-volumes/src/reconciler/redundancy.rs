@@ -59,7 +59,7 @@ impl ReconcilePass<'_> {
         self.volume.in_sync().count().max(1) < self.volume.min_in_sync()
     }
 
-    /// Whether pods could write to too few replicas once the gates of the stale ones are released.
+    /// Returns whether pods could write to too few replicas once the I/O holds of the stale ones are released.
     pub(super) fn must_stop_writes(&self, open: &OpenVolume) -> bool {
         let is_writable = open.mounted || self.keeper.work() == Some(&DiskOperation::Mount);
         is_writable && self.is_below_minimum() && !planted_bugs::active(Bug::WriteBelowMinimum)

@@ -1,4 +1,5 @@
-//! What a node does for its own copy, whoever writes: it makes, enlarges, offers, copies out and erases the file, and says how it stands.
+//! Local replica lifecycle, on primaries and secondaries: creates, expands, exports, snapshots and erases the replica file, and reports its
+//! status.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{
@@ -54,7 +55,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// A file that is missing is not made again: it may be found, and what is marked as changed says nothing about a blank one.
+    /// Checks an existing replica. A missing file is not recreated: it may reappear, and the dirty bitmap would not apply to a blank file.
     fn look_after(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
         let Some(bytes) = self.seen.bytes else {
@@ -67,7 +68,7 @@ impl ReconcilePass<'_> {
         };
         self.next.copy_mut(id).phase = Some(AllotmentPhase::Ready);
         let size = self.volume.spec.bytes.max(status.bytes);
-        // Until somebody has opened the volume, copies of one size are taken for equal, which an enlarged one is not.
+        // Before the volume is first opened, replicas of equal size are assumed identical, which an expanded one would not be.
         if status.epoch == 0 || status.copy(id).bytes >= size {
             return;
         }
@@ -90,7 +91,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Offers the file while there is a writer to use it, and fences it otherwise.
+    /// Exports the replica while there is a primary to use it, and fences it otherwise.
     fn show(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
         let said = status.copy(id);
@@ -125,7 +126,7 @@ impl ReconcilePass<'_> {
             self.keeper.file.fresh_offer = None;
             return;
         }
-        // It may have been told, used and given up in a record that this node has not seen.
+        // The export may have been published, used and dropped in a revision that this node has not seen.
         let told_on = self.keeper.file.fresh_offer;
         let is_unused = told_on.is_some_and(|it| it.is_none_or(|it| it == self.revision));
         let Some(name) = standing.filter(|_| is_unused) else {
@@ -136,7 +137,8 @@ impl ReconcilePass<'_> {
         copy.boot.clone_from(&own.boot);
     }
 
-    /// The snapshot that is to be taken of the file here, while the volume is closed here: nobody is there to detach it, or has done so.
+    /// Returns the snapshot to take from the local replica while the volume is closed here: either the primary has detached the replica, or
+    /// no primary is available to do so.
     pub(super) fn copies_out(&self) -> Option<DiskOperation> {
         let id = self.me.id;
         let name = self.snapshot_due(id)?.to_owned();
@@ -147,7 +149,7 @@ impl ReconcilePass<'_> {
             .then_some(DiskOperation::CopyOut { name, block: self.volume.spec.block })
     }
 
-    /// Fails a snapshot for which the primary will not detach this replica. The next attempt is ordered of the primary's.
+    /// Fails a snapshot for which the primary will not detach this replica. The next attempt uses the primary's replica.
     fn reject_unsafe_snapshot(&mut self) {
         let id = self.me.id;
         let Some(name) = self.snapshot_due(id).map(str::to_owned) else { return };

@@ -1,13 +1,9 @@
-//! A writer that cannot go on: it kills its pods, lets its gates go, and closes the volume.
+//! Self-fencing of a primary that cannot continue: it kills its pods, releases its I/O holds, and closes the volume.
 //!
-//! ```text
-//!   Kill ──► Abandon ──► Close ──► closed
-//!    ▲                     │ not within a second: somebody still has it
-//!    └─────────────────────┘
-//! ```
+//! If the volume does not close within a second, it is still in use and the sequence restarts.
 //!
-//! In this order, since a write that waits in a gate may be acknowledged when the gate lets go. None of it needs the store, and the
-//! successor does not wait for it. A node that is restarted in the middle finds a leg missing or still held, and begins again.
+//! The order matters, because a held write may be acknowledged when the hold is released. No step needs the store, and the new primary does
+//! not wait for any. A node that restarts midway finds a RAID member missing or still held, and starts over.
 
 use std::time::Duration;
 
@@ -15,12 +11,12 @@ use super::{PendingOperations, Session, VolumeReconciler};
 use crate::interface::{DiskOperation, IoHoldOperation, ObservedVolume};
 use crate::planted_bugs::{self, Bug};
 
-/// Killed pods have let go of their mounts by then.
+/// Time allowed for killed pods to release their mounts.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Before the volume is taken anew, so that a writer with a bad disk does not spin.
+/// Delay before the next takeover, so that a primary with a bad disk does not spin.
 const BREATH: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The reason for self-fencing and its current step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SelfFencing {
     why: &'static str,
@@ -69,7 +65,7 @@ impl VolumeReconciler {
         self.session.retreat.get_or_insert(SelfFencing { why, step });
     }
 
-    /// Keeps the times of the gates, and forgets what was remembered of a volume that is closed.
+    /// Tracks the duration of I/O holds, and resets the session state once the volume is closed.
     pub(super) fn watch(
         &mut self,
         seen: &ObservedVolume,
@@ -77,7 +73,7 @@ impl VolumeReconciler {
         now: Duration,
     ) {
         let Some(open) = &seen.open else {
-            // What is still under way would meet the volume that is opened next.
+            // Wait for operations in flight, which would otherwise affect the volume when it is next opened.
             let is_over = self.lanes.gate.is_none()
                 && !matches!(self.work(), Some(DiskOperation::Open { .. }));
             if is_over && std::mem::take::<Session>(&mut self.session).retreat.is_some() {
@@ -93,12 +89,12 @@ impl VolumeReconciler {
             .iter_mut()
             .filter_map(|(id, peer)| peer.watch(open.legs.get(id), heals(*id), now));
         match holds.max() {
-            // Without a gate that holds nobody else has it, and this may be a cluster that has only lost its quorum.
+            // Fence only if I/O is held. Otherwise no other node has taken over, and the cluster may merely have lost quorum.
             Some(_) if is_cut_off() => {
-                self.retreat("this node is cut off, and another may have it");
+                self.retreat("this node is cut off from the cluster, and another node may have taken over the volume");
             }
             Some(longest) if longest >= self.timings.patience => {
-                self.retreat("its writes have hung for too long, and another node may have it");
+                self.retreat("writes have hung for too long, and another node may have taken over the volume");
             }
             Some(_) | None => {}
         }

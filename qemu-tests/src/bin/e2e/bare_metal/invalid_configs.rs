@@ -18,7 +18,7 @@ const SILENT: &str = "did not respond with the new config";
 const BAD: [(&str, &str, &str); 18] = [
     ("a key with a typing error", "netwrok: {dhcp: true}", "machine.netwrok"),
     ("an address that is none", "network: {address: 10.77.0.311/24}", "machine.network.address"),
-    ("no address", "network: {links: [{match: {}}]}", "none has dhcp: true or addresses"),
+    ("no address", "network: {links: [{match: {}}]}", "at least one link needs dhcp: true or addresses"),
     (
         "a bond without links",
         "network: {links: [{name: b, bond: {mode: 802.3ad, links: []}, dhcp: true}]}",
@@ -27,15 +27,15 @@ const BAD: [(&str, &str, &str); 18] = [
     (
         "a bond of cards that are not there",
         "network: {links: [{name: b, bond: {mode: 802.3ad, links: [{driver: ixgbe}]}, dhcp: true}]}",
-        "means no port",
+        "matches no NIC",
     ),
     (
         "another machine's MAC",
         "network: {links: [{match: {mac: '52:54:00:00:00:99'}, dhcp: true}]}",
-        "means no port",
+        "matches no NIC",
     ),
     ("a module that is not there", "modules: [zfs]", "the image has no zfs"),
-    ("a parameter that is not there", "sysctls: {vm.swapiness: 1}", "the kernel has none"),
+    ("a parameter that is not there", "sysctls: {vm.swapiness: 1}", "the kernel has no such parameter"),
     ("another name", "hostname: n9", "cannot change on a member"),
     (
         "a value that the kernel refuses",
@@ -55,7 +55,7 @@ const BAD: [(&str, &str, &str); 18] = [
     (
         "a dead router",
         "network: {address: 10.77.0.11/24, gateway: 10.77.0.99, nameservers: [10.77.0.1]}",
-        "router: it does not answer",
+        "router: timed out",
     ),
     ("a dead resolver", "network: {dhcp: true, nameservers: [10.77.0.99]}", "resolver: "),
     ("a dead proxy", "proxy: {url: 'http://10.77.0.99:3128'}", "proxy: "),

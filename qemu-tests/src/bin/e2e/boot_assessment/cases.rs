@@ -167,7 +167,7 @@ const CASES: [Case; 15] = [
     Case {
         what: "the cluster's names are silent",
         make: |original, _| changed(original, |root| before_node(root, occupies(53, NODE_ITSELF))),
-        why: "not blessed: the cluster's names are not answered",
+        why: "not blessed: cluster DNS does not respond",
         ..USUAL
     },
     Case {
@@ -182,7 +182,7 @@ const CASES: [Case; 15] = [
     },
     Case {
         what: "it never catches up",
-        why: "not blessed: it does not have the cluster's state",
+        why: "not blessed: the node has not synced the cluster state",
         around: ExtraFault::CableIsCut,
         ..USUAL
     },

@@ -110,7 +110,7 @@ fn a_leader_whose_disk_fails_says_so_at_last(rig: &mut Rig, gone: u16) -> anyhow
     rig.until("a write", |rig| Ok(rig.write(witness, "goes-on")?.then_some(())))?;
     let kubectl = rig.kubectl_of(witness)?;
     let troubles = kubectl.run(&["get", "troubles", "--all-namespaces", "--output=json"])?;
-    ensure!(troubles.contains("does not take what the store writes"), "{troubles}");
+    ensure!(troubles.contains("the store cannot write to the node's disk"), "{troubles}");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use crate::service_proxy::health_check_node_port::Check;
 const NEAR: &str = "10.244.0.2";
 const FAR: &str = "10.244.1.2";
 
-/// Node n1 at 192.0.2.7, and what its kernel would have: rows by `address:port/protocol`.
+/// Node n1 at 192.0.2.7, with its simulated kernel table keyed by `address:port/protocol`.
 struct Fixture {
     catalogue: ServiceIndex,
     table: BTreeMap<String, ServiceRow>,
@@ -47,7 +47,7 @@ impl Fixture {
         Self { catalogue, table: BTreeMap::new() }
     }
 
-    /// With the Service `web` at 10.96.0.7:80, which has one endpoint here and one on n2.
+    /// Creates the Service `web` at 10.96.0.7:80, with one local endpoint and one on n2.
     fn with_web(more: Value) -> Self {
         let mut seen = Self::new();
         seen.service("web", more);
@@ -55,7 +55,7 @@ impl Fixture {
         seen
     }
 
-    /// Returns how many rows the kernel is told of.
+    /// Applies pending changes and returns the number of updated entries.
     fn settle(&mut self) -> usize {
         let changes = self.catalogue.changes();
         for (to, row) in &changes {
@@ -102,7 +102,7 @@ fn balanced(addresses: Value, mut spec: Value) -> Value {
 }
 
 #[test]
-fn all_slices_of_a_service_are_behind_it_whoever_wrote_them() {
+fn service_uses_all_endpoint_slices_regardless_of_manager() {
     let mut seen = Fixture::new();
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 80, "protocol": "SCTP"}]);
     seen.service("web", json!({"spec": {"ports": ports}}));
@@ -114,7 +114,7 @@ fn all_slices_of_a_service_are_behind_it_whoever_wrote_them() {
 }
 
 #[test]
-fn a_node_port_leads_from_the_nodes_address_to_all_or_to_its_own_endpoints() {
+fn node_port_honours_external_traffic_policy() {
     for (policy, outside) in [("Cluster", None), ("Local", Some(vec![NEAR.to_owned()]))] {
         let spec =
             json!({"externalTrafficPolicy": policy, "ports": [{"port": 80, "nodePort": 30_080}]});
@@ -127,7 +127,7 @@ fn a_node_port_leads_from_the_nodes_address_to_all_or_to_its_own_endpoints() {
 }
 
 #[test]
-fn the_internal_policy_holds_for_the_cluster_address_alone() {
+fn internal_traffic_policy_applies_only_to_cluster_ip() {
     let seen = Fixture::with_web(
         json!({"spec": {"internalTrafficPolicy": "Local", "externalIPs": ["198.51.100.1"]}}),
     );
@@ -136,7 +136,7 @@ fn the_internal_policy_holds_for_the_cluster_address_alone() {
 }
 
 #[test]
-fn each_family_has_rows_and_endpoints_of_its_own() {
+fn ip_families_have_separate_entries_and_endpoints() {
     let spec = json!({"clusterIPs": ["10.96.0.7", "fd00:96::7"], "ports": [{"port": 80, "nodePort": 30_080}]});
     let mut seen = Fixture::with_web(json!({"spec": spec}));
     seen.slice("web-6", "IPv6", json!([on("fd00:244::2", "n1")]));
@@ -147,7 +147,7 @@ fn each_family_has_rows_and_endpoints_of_its_own() {
 }
 
 #[test]
-fn source_ranges_hold_at_a_balancers_addresses_and_a_proxys_is_left_alone() {
+fn source_ranges_apply_to_load_balancer_ips_and_proxy_mode_is_skipped() {
     let addresses = json!([{"ip": "198.51.100.1"}, {"ip": "198.51.100.2", "ipMode": "Proxy"}, {"hostname": "a.example"}]);
     let spec =
         json!({"loadBalancerSourceRanges": [" 203.0.113.9/24"], "externalIPs": ["198.51.100.3"]});
@@ -166,7 +166,7 @@ fn source_ranges_hold_at_a_balancers_addresses_and_a_proxys_is_left_alone() {
 }
 
 #[test]
-fn no_service_takes_what_is_the_clusters_own() {
+fn service_cannot_take_reserved_cluster_addresses() {
     let wanted =
         ["10.96.0.1", "10.244.3.4", "127.0.0.1", "169.254.169.254", "192.0.2.7", "192.0.2.8"];
     let ports = json!([{"name": "a", "port": 443}, {"name": "b", "port": 6443}]);
@@ -183,7 +183,7 @@ fn no_service_takes_what_is_the_clusters_own() {
 }
 
 #[test]
-fn of_two_that_want_an_address_the_older_has_it_until_it_goes() {
+fn older_service_wins_address_conflict_until_deleted() {
     let made = |year: u16, cluster_ip: &str| {
         let spec = json!({"clusterIP": cluster_ip, "externalIPs": ["198.51.100.1"]});
         json!({"metadata": {"creationTimestamp": format!("{year}-01-01T00:00:00Z")}, "spec": spec})
@@ -198,7 +198,7 @@ fn of_two_that_want_an_address_the_older_has_it_until_it_goes() {
 }
 
 #[test]
-fn affinity_is_of_every_way_to_a_service_and_can_be_switched() {
+fn session_affinity_applies_to_all_addresses_and_can_be_toggled() {
     let ports = json!([{"port": 80, "nodePort": 30_080}]);
     let config = json!({"clientIP": {"timeoutSeconds": 60}});
     let mut seen = Fixture::with_web(
@@ -211,7 +211,7 @@ fn affinity_is_of_every_way_to_a_service_and_can_be_switched() {
 }
 
 #[test]
-fn hints_count_when_the_node_has_its_zone() {
+fn topology_hints_apply_once_node_has_a_zone() {
     let mut seen = Fixture::with_web(json!({}));
     let hinted =
         |address, zone| json!({"addresses": [address], "hints": {"forZones": [{"name": zone}]}});
@@ -224,7 +224,7 @@ fn hints_count_when_the_node_has_its_zone() {
 }
 
 #[test]
-fn a_balancer_is_told_to_turn_away_while_the_last_endpoint_here_still_serves() {
+fn health_check_fails_while_last_local_endpoint_is_terminating() {
     let spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30_999});
     let mut seen = Fixture::with_web(balanced(json!([{"ip": "198.51.100.1"}]), spec));
     assert_eq!(seen.catalogue.checks()[&id("web")], Some(Check { port: 30_999, endpoints: 1 }));
@@ -239,12 +239,12 @@ fn a_balancer_is_told_to_turn_away_while_the_last_endpoint_here_still_serves() {
 }
 
 #[test]
-fn a_headless_service_has_no_rows() {
+fn headless_service_has_no_entries() {
     assert!(Fixture::with_web(json!({"spec": {"clusterIP": "None"}})).table.is_empty());
 }
 
 #[test]
-fn kubernetes_is_this_nodes_own_api() {
+fn kubernetes_service_routes_to_local_api_port() {
     let mut seen = Fixture::new();
     seen.service("kubernetes", json!({}));
     let api = Endpoint { address: IpAddr::from([10, 244, 0, 1]), port: 6443 };
@@ -252,7 +252,7 @@ fn kubernetes_is_this_nodes_own_api() {
 }
 
 #[test]
-fn a_change_touches_its_own_service_and_what_is_gone_leaves_nothing_behind() {
+fn update_affects_only_its_service_and_deletion_leaves_no_state() {
     let mut seen = Fixture::with_web(json!({}));
     seen.service("other", json!({"spec": {"clusterIP": "10.96.0.8"}}));
     assert_eq!(seen.slice("web-1", "IPv4", json!([on(FAR, "n2")])), 1);
@@ -271,7 +271,7 @@ fn a_change_touches_its_own_service_and_what_is_gone_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_service_has_only_so_many_ports_times_endpoints() {
+fn service_ports_times_endpoints_is_limited() {
     let mut seen = Fixture::new();
     let ports: Vec<_> = (1..=1001).map(|port| json!({"port": port})).collect();
     seen.service("web", json!({"spec": {"ports": ports}}));

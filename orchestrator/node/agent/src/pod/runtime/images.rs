@@ -1,4 +1,4 @@
-//! Images of a pod's containers and volumes: looking for them, getting them, and saying which are in use.
+//! Image lookup, pulls and in-use tracking for a pod's containers and image volumes (the kubelet's image manager).
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ impl PodRuntime {
         let found = match self.host.env.images.get(image, &self.credentials()).await {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(pod = %self.name, image, %error, "the image store cannot be asked");
+                tracing::warn!(pod = %self.name, image, %error, "cannot query the image store");
                 None
             }
         };
@@ -64,7 +64,7 @@ impl PodRuntime {
         }
     }
 
-    /// Gets the images of volumes that have none yet. The pod's teardown comes after this, so its deletion breaks it off.
+    /// Pulls and pins the images of image volumes that have none yet. Pod deletion cancels the pull, because teardown waits for it.
     pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
         let (pod, folders) = (self.pod(), self.volume_folders());
         for (name, source) in image_volumes::of(&pod) {
@@ -73,7 +73,7 @@ impl PodRuntime {
             }
             let pinned = tokio::select! {
                 pinned = self.volume_image(source) => pinned,
-                () = self.deleted.notified() => Err("the pod is deleted".to_owned()),
+                () = self.deleted.notified() => Err("the pod is being deleted".to_owned()),
             };
             let noted = pinned.and_then(|pinned| pinned.write(&folders, name));
             noted.map_err(|why| format!("cannot get the image of volume \"{name}\": {why}"))?;
@@ -88,7 +88,7 @@ impl PodRuntime {
             images.get(reference, &self.credentials()).await.map_err(|error| error.to_string())?;
         let image = match (source.pull_policy.as_deref(), here) {
             (Some("Never"), None) => {
-                return Err(format!("{reference} is not here, and its pull policy is Never"));
+                return Err(format!("image {reference} is not present, and its pull policy is Never"));
             }
             (Some("Always"), _) | (_, None) => {
                 let _permit = self.host.pulls.acquire().await.map_err(|error| error.to_string())?;
@@ -101,7 +101,7 @@ impl PodRuntime {
         Ok(PinnedImage { id: facts_of(reference, &image).id, layers: layers.collect() })
     }
 
-    /// Notes what a container's next instance is made from.
+    /// Records the image for a container's next instance.
     fn take_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageInfo {
         let facts = facts_of(requested, &image);
         self.known(|known| {
@@ -111,7 +111,7 @@ impl PodRuntime {
         facts
     }
 
-    /// The pod's registry credentials, as far as they can be found.
+    /// The registry credentials from those of the pod's `imagePullSecrets` that exist.
     pub(super) fn credentials(&self) -> Vec<String> {
         let pod = self.pod();
         let secrets = pod

@@ -1,4 +1,4 @@
-//! Instances of a pod's containers: starting, probing and stopping them, and what is left of them.
+//! Container instance operations: start, probe, stop and cleanup.
 
 use std::fs;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use crate::sandbox::{self, describe};
 use crate::shim::{Shim, ShimError};
 use crate::{env, hooks, remove_dir, signals, termination_message};
 
-/// How long a signal is offered to a shim that does not answer; the lifecycle asks again.
+/// Timeout for sending a signal through the shim. The state machine retries.
 const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// How long an instance that is to be forgotten may take to end, and how often that is looked at.
+/// Timeout and polling interval for a discarded instance to exit.
 const DISCARD_LIMIT: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 impl PodRuntime {
-    /// Brings an instance to life from wherever its shim has it. Its start is announced by the shim.
+    /// Creates and starts an instance, resuming from its state in the shim. The shim reports the start.
     pub(super) async fn run_instance(self: &Arc<Self>, instance: Instance) -> Option<PodEvent> {
         let Ok(_permit) = self.host.starts.acquire().await else { return None };
         let shim = self.shim();
@@ -66,7 +66,7 @@ impl PodRuntime {
         if let Err(error) =
             symlinks::make(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
         {
-            tracing::warn!(pod = %self.name, %error, "log shippers may not find a container's log");
+            tracing::warn!(pod = %self.name, %error, "cannot create the container log symlink; log shippers may miss the log");
         }
         match shim.start(&id).await {
             Ok(()) => None,
@@ -74,7 +74,7 @@ impl PodRuntime {
         }
     }
 
-    /// Which of the shim's containers an ephemeral one is to join.
+    /// The shim's ID of an ephemeral container's target container.
     fn target_of(
         &self,
         instance: &Instance,
@@ -85,7 +85,7 @@ impl PodRuntime {
         let found = all.iter().find(|it| {
             it.name == target && matches!(it.state, protocol::ContainerState::Running { .. })
         });
-        let found = found.ok_or_else(|| format!("the target container {target} does not run"))?;
+        let found = found.ok_or_else(|| format!("the target container {target} is not running"))?;
         Ok(Some(found.id.clone()))
     }
 
@@ -100,13 +100,13 @@ impl PodRuntime {
                 known.running.addresses.clone(),
             )
         });
-        let image = image.ok_or("the container's image is not here any more")?;
+        let image = image.ok_or("the container's image is no longer present on the node")?;
         let facts = self.host.field_facts(addresses);
         let environment =
             env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &facts)?;
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
         make_instance_folders(&paths)
-            .map_err(|error| format!("cannot make {}: {error}", paths.root.display()))?;
+            .map_err(|error| format!("cannot create {}: {error}", paths.root.display()))?;
         container::container_config(ContainerInputs {
             config: &self.host.config,
             pod: &pod,
@@ -136,7 +136,7 @@ impl PodRuntime {
             _ => Ok(()),
         };
         if let Err(error) = &result {
-            tracing::warn!(pod = %self.name, %instance, ?hook, error, "a hook failed");
+            tracing::warn!(pod = %self.name, %instance, ?hook, error, "lifecycle hook failed");
         }
         PodEvent::HookFinished { instance, hook, result }
     }
@@ -170,7 +170,7 @@ impl PodRuntime {
         let id = instance.id();
         let sent = tokio::time::timeout(SIGNAL_LIMIT, shim.signal(&id, signal, force)).await;
         if let Ok(Err(error)) = sent {
-            tracing::warn!(pod = %self.name, %instance, signal, error = describe(&error), "a signal was not delivered");
+            tracing::warn!(pod = %self.name, %instance, signal, error = describe(&error), "cannot signal the container");
         }
     }
 
@@ -190,7 +190,7 @@ impl PodRuntime {
         name.and_then(|name| signals::number(&name)).unwrap_or(signals::TERM)
     }
 
-    /// What a shim says of a container, in the words of the machine.
+    /// Converts a shim's container status to a state machine event.
     pub(crate) async fn event_of(self: &Arc<Self>, status: &protocol::ContainerStatus) -> PodEvent {
         let instance = Instance { container: status.name.clone(), attempt: status.attempt };
         self.known(|known| known.users.insert(status.name.clone(), status.user.clone()));
@@ -226,7 +226,7 @@ impl PodRuntime {
         status
     }
 
-    /// How an instance ended, with its termination message.
+    /// The exit status of an instance, with its termination message.
     pub(crate) fn exit_of(
         &self,
         instance: &Instance,
@@ -245,7 +245,7 @@ impl PodRuntime {
         sandbox::exit_of(record, message)
     }
 
-    /// Frees what an ended instance holds. Its log stays, and the one before; of older ones a few.
+    /// Frees the resources of an exited instance. Keeps its log, the previous log and a few older ones.
     pub(super) async fn remove_instance(self: &Arc<Self>, instance: &Instance) {
         self.discard(&instance.id()).await;
         let (runtime, instance) = (Arc::clone(self), instance.clone());
@@ -261,11 +261,11 @@ impl PodRuntime {
             })
             .await;
         if let Err(error) = removed {
-            tracing::warn!(pod = %self.name, error, "an ended container was not cleared away");
+            tracing::warn!(pod = %self.name, error, "cannot clean up an exited container");
         }
     }
 
-    /// Makes the shim forget an instance; one that was created and could not be started is ended for that first.
+    /// Removes an instance from the shim. An instance that was created but failed to start is killed first.
     async fn discard(&self, id: &str) {
         let shim = self.shim();
         let ended = async {
@@ -278,14 +278,14 @@ impl PodRuntime {
                     protocol::ContainerState::Exited(_) => return,
                     protocol::ContainerState::Created { .. }
                     | protocol::ContainerState::Running { .. } => {
-                        // Asked again below if it was not heard.
+                        // The loop retries a failed signal.
                         let _unheard = shim.signal(id, signals::KILL, true).await;
                     }
                 }
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
         };
-        // What is left after this goes with the sandbox, as it does when the shim is gone.
+        // Any leftovers are removed with the sandbox, as when the shim has died.
         let _late = tokio::time::timeout(DISCARD_LIMIT, ended).await;
         let _gone = shim.remove(id).await;
     }
@@ -298,7 +298,7 @@ fn container_user(user: &protocol::User) -> ContainerUser {
     ContainerUser { linux: Some(linux) }
 }
 
-/// What a refusal means for the status.
+/// Maps a shim error to the start stage that the status reports.
 fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
     match error.kind() {
         Some(FailureKind::InvalidConfig | FailureKind::WouldRunAsRoot) => StartStage::Config,
@@ -313,13 +313,13 @@ fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
     }
 }
 
-/// Makes an instance's folders afresh: an attempt that was broken off must not leave its files to the next.
+/// Recreates an instance's directories, so that no files survive from an aborted attempt.
 fn make_instance_folders(paths: &InstancePaths) -> std::io::Result<()> {
     remove_dir::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
     fs::create_dir_all(paths.upper())?;
     fs::create_dir_all(paths.work())?;
     fs::write(paths.termination_message(), "")?;
-    // Any user of the container may leave last words.
+    // Any user in the container may write the termination message.
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
     fs::set_permissions(paths.termination_message(), open)
 }

@@ -1,4 +1,4 @@
-//! Another size for control groups that are in use. The shim makes them with their first one, and is not needed for that.
+//! In-place pod resize. Updates live cgroups directly; the shim only sets their initial values.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
 use crate::stats::held_bytes;
 
-/// A control group, whose it is in words, and what it is to have.
+/// A cgroup, its owner's description for messages, and its new resources.
 struct CgroupResize {
     path: PathBuf,
     owner: String,
@@ -40,7 +40,8 @@ impl PodRuntime {
     }
 }
 
-/// Changes nothing if a limit would kill. The pod's own group is the last, and is written first: nobody grows into its old limit.
+/// Applies the resize, or changes nothing if a limit would cause an OOM kill. The pod cgroup is last in the list but is written first, so
+/// that no container grows into the old pod limit.
 fn resize(groups: &[CgroupResize]) -> Result<(), String> {
     for CgroupResize { path, owner, size } in groups {
         if let Some(limit) = size.memory_max_bytes.filter(|limit| held_bytes(path) > *limit) {
@@ -58,13 +59,13 @@ fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), String
         ("memory.max", or_max(size.memory_max_bytes.map(|bytes| bytes.to_string()))),
     ];
     for (file, value) in files {
-        // The group of a container that has just ended is gone. A native machine may lack the controller.
+        // The cgroup of a container that just exited is gone. A native machine may lack the controller.
         if let Some(value) = value
             && let Err(error) = fs::write(path.join(file), &value)
             && path.join(file).exists()
         {
             return Err(format!(
-                "the kernel does not take {value:?} as {file} of {owner}: {error}"
+                "cannot write {value:?} to {file} of {owner}: {error}"
             ));
         }
     }
@@ -76,7 +77,7 @@ mod tests {
     use super::{CgroupResize, Resources, fs, resize};
 
     #[test]
-    fn limit_may_go_below_what_is_cached_and_not_below_what_is_used() {
+    fn memory_limit_may_drop_below_cache_but_not_below_usage() {
         let group = tempfile::tempdir().expect("a folder");
         let path = group.path();
         fs::write(path.join("memory.current"), "900\n").expect("a file");

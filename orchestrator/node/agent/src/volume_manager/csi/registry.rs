@@ -1,11 +1,12 @@
-//! Which drivers there are: each puts a socket into a folder, and is there as long as that is (kubelet's `pluginregistration/v1`).
+//! CSI plugin registration (the kubelet's plugin watcher, `pluginregistration/v1`). A driver is registered while its socket exists in the
+//! registration directory.
 //!
 //! ```text
-//!   a socket appears ──▶ GetInfo ──▶ NodeGetInfo, NodeGetCapabilities ──▶ Node, CSINode ──▶ NotifyRegistrationStatus
-//!   it goes ──▶ Node, CSINode
+//!   socket created ──▶ GetInfo ──▶ NodeGetInfo, NodeGetCapabilities ──▶ Node, CSINode ──▶ NotifyRegistrationStatus
+//!   socket removed ──▶ Node, CSINode
 //! ```
 //!
-//! Nothing is kept of it: after a restart of this program every socket is new.
+//! Nothing is persisted: after a process restart every socket is registered again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,25 +27,25 @@ use crate::volume_manager::VolumeManager;
 use crate::volume_manager::driver::DriverError;
 use crate::volume_manager::storage_api::{self, StorageError};
 
-/// The folder, in kubelet's.
+/// The registration directory, relative to the kubelet root.
 pub(crate) const SOCKETS: &str = "plugins_registry";
 
 const SERVICE: &str = "pluginregistration.Registration";
 
-/// When a registration is tried again: soon, as a socket is there before anybody listens; then seldom, as it may be one that an
-/// earlier boot has left.
+/// Initial and maximum registration backoff. A new socket exists shortly before it listens, and a stale one may remain from an earlier
+/// boot.
 const AGAIN_FIRST: Duration = Duration::from_millis(100);
 const AGAIN_LONGEST: Duration = Duration::from_secs(60);
 
-/// A socket, told from an earlier one of its name by its inode and the time at which it was made.
+/// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
 type Socket = (PathBuf, u64, i64, i64);
 
 /// The drivers that have registered.
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// The newest last. A driver that is being replaced has two for a while.
+    /// Newest last. A driver briefly has two entries while it is replaced.
     plugins: Mutex<Vec<(Socket, Arc<Plugin>)>>,
-    /// One tells the API at a time, so that the last says what is so.
+    /// Serializes API updates, so that the last one reflects the current state.
     telling: tokio::sync::Mutex<()>,
 }
 
@@ -61,17 +62,17 @@ impl Registry {
     }
 
     fn plugins(&self) -> MutexGuard<'_, Vec<(Socket, Arc<Plugin>)>> {
-        // No holder of the lock can leave it half changed.
+        // Poisoning is harmless: no lock holder leaves partial updates.
         self.plugins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Follows the folder from now on.
+/// Starts watching the registration directory.
 pub(crate) fn watch(claims: &Arc<VolumeManager>) -> io::Result<()> {
     let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     let kinds = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
     inotify::add_watch(&changes, claims.root.join(SOCKETS), kinds)?;
-    // It is no pipe, but is read like one.
+    // An inotify descriptor can be read like a pipe.
     tokio::spawn(follow(Arc::clone(claims), Receiver::from_owned_fd_unchecked(changes)?));
     Ok(())
 }
@@ -85,7 +86,7 @@ async fn follow(claims: Arc<VolumeManager>, mut changes: Receiver) {
             task.abort();
             let _aborted = task.await;
             if let Some(name) = claims.plugins.remove(&socket) {
-                tracing::info!(driver = name, "a CSI driver has gone");
+                tracing::info!(driver = name, "CSI driver deregistered");
                 let claims = Arc::clone(&claims);
                 tokio::spawn(async move { tell(&claims, &name).await });
             }
@@ -94,9 +95,9 @@ async fn follow(claims: Arc<VolumeManager>, mut changes: Receiver) {
             let start = |it: &Socket| tokio::spawn(register(Arc::clone(&claims), it.clone()));
             known.entry(socket).or_insert_with_key(start);
         }
-        // What has changed is found by looking. The buffer takes any one event.
+        // Events only trigger a rescan. The buffer is large enough for any single event.
         if let Err(error) = changes.read(&mut [0; 512]).await {
-            tracing::error!(%error, "no more CSI drivers can register");
+            tracing::error!(%error, "cannot watch the plugin directory; no more CSI drivers can register");
             return;
         }
     }
@@ -113,7 +114,7 @@ fn sockets(folder: &Path) -> Vec<Socket> {
 async fn register(claims: Arc<VolumeManager>, socket: Socket) {
     let mut wait = AGAIN_FIRST;
     while let Err(error) = attempt(&claims, &socket).await {
-        tracing::debug!(socket = %socket.0.display(), %error, "no CSI driver has registered");
+        tracing::debug!(socket = %socket.0.display(), %error, "CSI driver registration failed; will retry");
         tokio::time::sleep(wait).await;
         wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
     }
@@ -127,7 +128,7 @@ async fn attempt(claims: &VolumeManager, socket: &Socket) -> Result<(), DriverEr
     match &admitted {
         Ok(()) => status.0.number(1, 1),
         Err(error) => {
-            tracing::warn!(socket = %path.display(), %error, "a CSI driver cannot register");
+            tracing::warn!(socket = %path.display(), %error, "cannot register CSI driver");
             status = status.text(2, &error.0);
         }
     }
@@ -135,7 +136,7 @@ async fn attempt(claims: &VolumeManager, socket: &Socket) -> Result<(), DriverEr
     admitted
 }
 
-/// Takes the driver that has said this of itself (`PluginInfo`).
+/// Validates a driver's `PluginInfo` and registers the driver.
 async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(), DriverError> {
     let [kind, name, endpoint] = [1, 2, 3].map(|field| text(info, field));
     let is_first =
@@ -147,7 +148,7 @@ async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(
         return Err(DriverError("only version 1 of CSI is supported".to_owned()));
     }
     if claims.built_in(&name).is_some() {
-        return Err(DriverError(format!("the driver {name} is part of the node")));
+        return Err(DriverError(format!("the driver name {name} is reserved for a built-in driver")));
     }
     let endpoint = match endpoint.trim_start_matches("unix://") {
         "" => socket.0.clone(),
@@ -161,11 +162,11 @@ async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(
         claims.plugins.remove(socket);
         return Err(DriverError(error.to_string()));
     }
-    tracing::info!(driver = name, "a CSI driver has registered");
+    tracing::info!(driver = name, "CSI driver registered");
     Ok(())
 }
 
-/// Tells the API whether the node has this driver, as soon as it listens.
+/// Publishes whether the node has this driver, retrying until the API is available.
 async fn tell(claims: &VolumeManager, name: &str) -> Result<(), StorageError> {
     let _alone = claims.plugins.telling.lock().await;
     let mut wait = AGAIN_FIRST;

@@ -1,4 +1,4 @@
-//! What is done for a volume while a pod has it: it grows, and is published again for drivers that want that.
+//! Maintenance of mounted volumes: online expansion and CSI republishing.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ use crate::volume_manager::source::{PodContext, Source};
 use crate::volume_manager::state::{BlockReason, Outcome};
 use crate::volume_manager::storage_api;
 
-/// Between two publications for a driver with `requiresRepublish`: as often as kubelet looks at a pod, and a tenth of the
-/// shortest life of a token.
+/// Republish interval for `requiresRepublish` drivers. Equals the kubelet's sync period, and a tenth of the shortest token lifetime.
 const REPUBLISH: Duration = Duration::from_secs(60);
 
 impl VolumeReconciler {
@@ -23,7 +22,7 @@ impl VolumeReconciler {
         let Some(user) = record.users.get(&asker.pod.uid) else { return Ok(None) };
         let (api, node) = (&*self.claims.env.storage, &self.claims.node);
         if let Some(name) = &record.listed_as {
-            // A Node that was deleted and made anew has forgotten it.
+            // A recreated Node has lost its `volumesInUse`.
             let seen = self.get(&storage_api::node_key(node));
             if seen.is_some_and(|node| !storage_api::is_in_use(&node, name)) {
                 storage_api::set_in_use(api, node, name, true).await?;
@@ -51,13 +50,13 @@ impl VolumeReconciler {
     ) -> Result<(), BlockReason> {
         let is_due = |claim: &_| storage_api::is_to_grow(claim, &source.volume, self.is_built_in());
         let Some(seen) = source.claim.as_ref().filter(|claim| is_due(claim)) else { return Ok(()) };
-        // What is written afterwards is refused if the claim has changed since, so that a later wish is not taken for fulfilled.
+        // The later write conflicts if the PVC changes after this read, so a newer resize is never marked complete.
         let api = &*self.claims.env.storage;
         let claim = api.read(&object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, seen)).await?;
         let Some(claim) = claim.filter(is_due) else { return Ok(()) };
         let now = api.read(&object::key_of(resources::PERSISTENT_VOLUMES, &source.volume)).await?;
         if now.is_none_or(|now| now["spec"]["capacity"] != source.volume["spec"]["capacity"]) {
-            // The node's view is behind, and will tell when it has caught up.
+            // The node's cache is stale. Its update triggers another reconcile.
             return Ok(());
         }
         let mut volume = source.describe(&self.record(), asker);

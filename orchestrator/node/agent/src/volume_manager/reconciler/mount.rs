@@ -1,4 +1,4 @@
-//! The way of a volume to a pod: may the node open it, stage, publish.
+//! Volume mount sequence: check the attachment, stage, publish.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,10 +18,10 @@ use crate::volume_manager::source::{self, PodContext, Source};
 use crate::volume_manager::state::BlockReason;
 use crate::volume_manager::{fs_group, storage_api};
 
-/// What the keys begin with by which a driver is told of a pod.
+/// Prefix of the volume context keys that carry pod information.
 const CONTEXT: &str = "csi.storage.k8s.io";
 
-/// How long a token for a driver counts if its CSIDriver does not say. The API's own default.
+/// Token lifetime if the CSIDriver specifies none. Matches the API default.
 const TOKEN_SECONDS: i64 = 3600;
 
 impl VolumeReconciler {
@@ -34,7 +34,7 @@ impl VolumeReconciler {
         volume.attachment = self.attachment(&source, &rules).await?;
         self.stage(&source, volume.clone()).await?;
         let (user, uid) = (source.user(asker, &self.claims.root), &asker.pod.uid);
-        // From here on the pod's end waits for what follows.
+        // From here on, pod termination waits for the remaining steps.
         let is_wanted = self.standing(|it| {
             let is_wanted = it.wanted.contains_key(uid);
             it.record.users.extend(is_wanted.then(|| (uid.clone(), user.clone())));
@@ -55,17 +55,17 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// What stands behind the pod's volume now.
+    /// Resolves the current source of the pod's volume.
     pub(super) fn source(&self, asker: &PodContext) -> Result<Source, BlockReason> {
         let volume = asker.volumes.first().unwrap_or(&Value::Null);
         let source = source::find(&asker.pod, volume, &|key| self.get(key))?;
         if source.id != self.id {
-            return Err("its claim has been replaced by one with another volume".to_owned().into());
+            return Err("the PVC was replaced by one that is bound to a different volume".to_owned().into());
         }
         Ok(source)
     }
 
-    /// The driver's CSIDriver; null if it has none.
+    /// The driver's CSIDriver object, or null if there is none.
     pub(super) fn rules(&self) -> Value {
         self.get(&storage_api::driver_key(&self.id.driver)).unwrap_or_default()
     }
@@ -74,11 +74,11 @@ impl VolumeReconciler {
         self.claims.built_in(&self.id.driver).is_some()
     }
 
-    /// The scheduler has looked already, but a pod may name its node.
+    /// Checks that the pod may use the volume on this node. Setting `nodeName` bypasses the scheduler's checks.
     fn check(&self, source: &Source, rules: &Value, asker: &PodContext) -> Result<(), String> {
         let (record, driver) = (self.record(), &self.id.driver);
         if source.is_inline() && self.is_built_in() {
-            return Err(format!("volumes of {driver} are had by claims alone"));
+            return Err(format!("driver {driver} does not support inline volumes; use a PersistentVolumeClaim"));
         }
         if restore_hold::is_held(&source.volume) {
             return Err(format!("the volume {}", restore_hold::EXPLANATION));
@@ -89,17 +89,17 @@ impl VolumeReconciler {
             return Err("this node does not match the volume's nodeAffinity".to_owned());
         }
         if storage::is_block(&source.volume) != record.block {
-            return Err("it is open on this node in another volumeMode".to_owned());
+            return Err("the volume is already in use on this node with a different volumeMode".to_owned());
         }
         if source.access() == AccessMode::OnePod
             && record.users.keys().any(|it| *it != asker.pod.uid)
         {
-            return Err("it is ReadWriteOncePod, and another pod has it".to_owned());
+            return Err("the volume is ReadWriteOncePod and is in use by another pod".to_owned());
         }
         Ok(())
     }
 
-    /// Lists the volume as in use and sees whether the node may open it. Returns what attaching it has yielded.
+    /// Marks the volume as in use and checks that it is attached to this node. Returns the attachment metadata.
     pub(super) async fn attachment(
         &self,
         source: &Source,
@@ -141,7 +141,7 @@ impl VolumeReconciler {
         self.note_done(|done| done.staged = true).await
     }
 
-    /// Has the driver publish the volume, for the first time or again.
+    /// Calls the driver to publish or republish the volume.
     pub(super) async fn show(
         &self,
         source: &Source,
@@ -169,7 +169,7 @@ impl VolumeReconciler {
         .await
     }
 
-    /// What the Secret holds that the volume names in this field; nothing if it names none.
+    /// The data of the Secret that the volume references in `field`. Empty if there is no reference.
     pub(super) fn secrets(
         &self,
         source: &Source,
@@ -186,7 +186,7 @@ impl VolumeReconciler {
         Ok(entries.map(|(key, it)| (key.clone(), String::from_utf8_lossy(&it.0).into())).collect())
     }
 
-    /// The pod's tokens that the driver asks for: JSON, by audience.
+    /// The ServiceAccount tokens that the driver requests, as JSON keyed by audience.
     async fn tokens(&self, rules: &Value, asker: &PodContext) -> Result<Option<String>, String> {
         let mut tokens = Map::new();
         for request in list_at(rules, &["spec", "tokenRequests"]) {
@@ -196,7 +196,7 @@ impl VolumeReconciler {
                 seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
             };
             let token = self.claims.env.tokens.fetch(&asker.pod, &wish).await;
-            let token = token.map_err(|error| format!("no token for the driver: {error}"))?;
+            let token = token.map_err(|error| format!("cannot fetch a ServiceAccount token for the driver: {error}"))?;
             let until = jiff::Timestamp::now().checked_add(token.life).unwrap_or_default();
             let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
             tokens.insert(wish.audience, token);
@@ -205,14 +205,14 @@ impl VolumeReconciler {
     }
 }
 
-/// Why a volume with this VolumeAttachment, or with none, may not be opened.
+/// Explains why a volume is not attached, given its VolumeAttachment or null.
 fn unattached(attachment: &Value) -> BlockReason {
     if let Some(error) = str_at(attachment, &["status", "attachError", "message"]) {
         return BlockReason::AttachFailed(error.to_owned());
     }
     BlockReason::Unattached(match object::name(attachment) {
-        "" => "it has not been given to this node; another may still have it".to_owned(),
-        name => format!("its driver has not attached it yet (VolumeAttachment {name})"),
+        "" => "the volume is not attached to this node; it may still be attached to another node".to_owned(),
+        name => format!("the driver has not attached the volume yet (VolumeAttachment {name})"),
     })
 }
 
@@ -229,7 +229,7 @@ fn pod_info(asker: &PodContext, is_inline: bool) -> BTreeMap<String, String> {
 
 fn make(folder: &Path) -> Result<(), DriverError> {
     match fs::create_dir_all(folder) {
-        // What a driver that died has left mounted cannot be looked at. The driver sees to it.
+        // A stale mount from a crashed driver cannot be inspected. The driver handles it.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         made => made.map_err(DriverError::of("make", folder)),
     }

@@ -6,7 +6,7 @@ fn options(boot: i32, tail_lines: Option<u64>) -> BootLog {
     BootLog { boot, tail_lines, ..BootLog::default() }
 }
 
-/// A boot in which three lines are said.
+/// Records a boot with three log lines.
 fn record(root: &Path, boot: &str) {
     let about =
         BootInfo { boot: boot.to_owned(), version: "0.2.0".to_owned(), ..BootInfo::default() };
@@ -18,7 +18,7 @@ fn record(root: &Path, boot: &str) {
 }
 
 #[test]
-fn each_boot_is_shown_and_how_it_ended() {
+fn boot_log_shows_each_boot_and_its_shutdown_cause() {
     let folder = tempfile::tempdir().expect("a folder");
     let read = |boot, tail| LogPage::read(folder.path(), true, "n1", options(boot, tail));
     record(folder.path(), "a");
@@ -35,7 +35,7 @@ fn each_boot_is_shown_and_how_it_ended() {
 }
 
 #[test]
-fn how_another_machine_ended_is_said_only_if_it_told() {
+fn peer_shutdown_cause_is_shown_only_if_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let copy = folder.path().join(COPIES).join("n2");
     let read = |boot| LogPage::read(folder.path(), false, "n2", options(boot, Some(0)));
@@ -48,7 +48,7 @@ fn how_another_machine_ended_is_said_only_if_it_told() {
 }
 
 #[test]
-fn problem_of_a_config_is_told_without_the_value() {
+fn config_error_omits_the_value() {
     let reason = "must be https://host[:port], found \"https://me:secret@host/\"";
     assert_eq!(rule(reason), "must be https://host[:port]");
     assert_eq!(rule("is missing"), "is missing");

@@ -8,7 +8,7 @@ use super::super::serve::serve;
 use super::*;
 use crate::machine_api::unfit;
 
-/// A node whose only program repeats its input, says the sizes of its terminal, and ends with 7.
+/// A fake node whose only command echoes its input, prints terminal sizes and exits with code 7.
 struct Echo;
 
 impl PodStreams for Echo {
@@ -46,7 +46,7 @@ impl PodStreams for Echo {
             let (resize, mut sizes) = mpsc::unbounded_channel::<TerminalSize>();
             let (ended, exit) = oneshot::channel();
             tokio::spawn(async move {
-                // With a terminal nobody reads them.
+                // With a terminal, stderr has no reader.
                 let _ = errors.write_all(request.command.join(" ").as_bytes()).await;
                 drop(errors);
                 if request.tty {
@@ -77,7 +77,7 @@ impl PodStreams for Echo {
         Box::pin(async { Err(Status::service_unavailable("not now")) })
     }
 
-    /// Port 80 says twice what it heard, when that has ended; the others are closed.
+    /// Port 80 echoes its input twice after EOF. Other ports are closed.
     fn connect<'a>(&'a self, _: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             if port != 80 {
@@ -96,13 +96,13 @@ impl PodStreams for Echo {
         })
     }
 
-    /// Its address has one port more than its loopback.
+    /// Port 8080 is open on the pod IP but not on loopback.
     fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         self.connect(pod, if port == 8080 { 80 } else { port })
     }
 }
 
-/// The same node as a machine. It refuses an image as soon as it has seen how it begins.
+/// The fake node's machine API. It rejects an image after reading only its start.
 impl MachineStreams for Echo {
     fn log<'a>(
         &'a self,
@@ -183,7 +183,7 @@ impl MachineStreams for Echo {
     }
 }
 
-/// A session with the node; the task ends when the node has nothing more to do for it.
+/// Opens a session with the fake node and returns it with the server task.
 fn session() -> (DuplexStream, tokio::task::JoinHandle<Result<(), FrameError>>) {
     let (here, there) = duplex(1024);
     (here, tokio::spawn(async move { serve(there, &Echo, &Echo).await }))
@@ -207,7 +207,7 @@ async fn all(reader: &mut Option<podium_api::streams::Reader>) -> String {
 }
 
 #[tokio::test]
-async fn a_program_on_another_node_has_input_output_errors_and_its_exit_code() {
+async fn remote_exec_carries_stdio_and_exit_code() {
     let (here, node) = session();
     let mut session = exec(here, &pod(), program(false)).await.expect("opened");
     let text = "y".repeat(3 * PART_BYTES);
@@ -226,7 +226,7 @@ async fn a_program_on_another_node_has_input_output_errors_and_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_terminal_on_another_node_learns_its_size() {
+async fn remote_terminal_receives_resizes() {
     let (here, _node) = session();
     let mut session = exec(here, &pod(), program(true)).await.expect("opened");
     let resize = session.resize.take().expect("a terminal");
@@ -237,7 +237,7 @@ async fn a_terminal_on_another_node_learns_its_size() {
 }
 
 #[tokio::test]
-async fn a_log_on_another_node_arrives_whole_and_ends_with_its_error() {
+async fn remote_log_is_complete_and_propagates_its_error() {
     let (here, _node) = session();
     let options = LogOptions {
         container: "c".to_owned(),
@@ -265,7 +265,7 @@ async fn a_log_on_another_node_arrives_whole_and_ends_with_its_error() {
 }
 
 #[tokio::test]
-async fn refusals_arrive_as_what_they_were() {
+async fn remote_errors_keep_code_and_message() {
     let options = LogOptions { container: "none".to_owned(), ..LogOptions::default() };
     let refused = logs(session().0, &pod(), options).await.err().expect("refused");
     assert_eq!((refused.code, refused.message.as_str()), (400, "container none is not of the pod"));
@@ -274,7 +274,7 @@ async fn refusals_arrive_as_what_they_were() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_ends_the_work_on_the_node() {
+async fn client_disconnect_stops_the_server_task() {
     let (here, node) = session();
     let follow = LogOptions { container: "c".to_owned(), follow: true, ..LogOptions::default() };
     let mut log = logs(here, &pod(), follow).await.expect("opened");
@@ -287,7 +287,7 @@ async fn a_client_that_leaves_ends_the_work_on_the_node() {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_is_an_exit_that_says_so() {
+async fn node_failure_is_reported_as_failed_exit() {
     let (here, node) = session();
     let session = exec(here, &pod(), program(false)).await.expect("opened");
     node.abort();
@@ -296,7 +296,7 @@ async fn a_node_that_dies_is_an_exit_that_says_so() {
 }
 
 #[tokio::test]
-async fn a_port_on_another_node_hears_an_end_and_may_still_answer() {
+async fn remote_port_supports_half_close() {
     let (here, node) = session();
     let mut connection = connect(here, &pod(), 80).await.expect("connected");
     let text = "z".repeat(3 * PART_BYTES);
@@ -316,7 +316,7 @@ async fn a_port_on_another_node_hears_an_end_and_may_still_answer() {
 }
 
 #[tokio::test]
-async fn a_machine_tells_what_it_said_and_how_it_is() {
+async fn remote_machine_serves_log_and_report() {
     let options = BootLog { boot: -1, follow: false, tail_lines: Some(3) };
     let log = machine_log(session().0, "n2", options).await.expect("opened");
     let log: Vec<Bytes> = log.try_collect().await.expect("whole");
@@ -332,7 +332,7 @@ async fn a_machine_tells_what_it_said_and_how_it_is() {
 }
 
 #[tokio::test]
-async fn an_image_arrives_whole_or_is_refused_before_it_does() {
+async fn image_upload_completes_or_is_rejected_early() {
     const PARTS: u64 = 20;
     let part = || Ok(Bytes::from(vec![7; PART_BYTES]));
     let give = |digest: &str, parts: Vec<std::io::Result<Bytes>>| {
@@ -351,7 +351,7 @@ async fn an_image_arrives_whole_or_is_refused_before_it_does() {
 }
 
 #[tokio::test]
-async fn an_archive_arrives_and_its_images_are_named() {
+async fn archive_upload_returns_loaded_images() {
     let bytes = 3 * PART_BYTES as u64;
     let give = |name: Option<&str>| {
         let archive = ImageArchive { bytes, name: name.map(str::to_owned) };
@@ -365,7 +365,7 @@ async fn an_archive_arrives_and_its_images_are_named() {
 }
 
 #[tokio::test]
-async fn a_machine_too_old_to_know_the_question_is_named_as_that() {
+async fn unsupported_request_reports_old_machine_version() {
     let (here, mut there) = duplex(1024);
     tokio::spawn(async move { drop(frame::read(&mut there, FRAME_BYTES).await) });
     let refused = machine_report(here, "n2").await.expect_err("no answer");
