@@ -85,7 +85,7 @@ help:
 	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
 	@echo "make upgrade-test  upgrade from an earlier commit (FROM=$(FROM); PARTS=rolling,backup,disks,module)"
 	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
-	@echo "make bench   measure the figures of docs/benchmarks.md again"
+	@echo "make bench   measure the figures of docs/reference/benchmarks.md again"
 	@echo "make scale   the control plane under hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
 	@echo "make soak    three members under changes and faults, for two hours"
 	@echo "make sim     repeat one simulated run          (SEED=$(SEED) STEPS=$(STEPS))"
@@ -101,7 +101,7 @@ down:
 image: programs
 	$(PODIUM) image build --allow-newer --out $(IMAGE)
 
-# From exactly what is locked, for virtual machines and for metal. URL: where the folder will be on the web. See docs/releases.md.
+# From exactly what is locked, for virtual machines and for metal. URL: where the folder will be on the web. See docs/internals/releases.md.
 release:
 	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
@@ -201,7 +201,7 @@ sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
 	$(if $(filter command%,$(origin NODES)),--nodes $(NODES)) $(if $(LOAD),--load $(LOAD)) $(if $(BUG),--bug $(BUG))
 
-# One seed of one of the guarantees about lost machines, which docs/simulator.md names.
+# One seed of one of the guarantees about lost machines, which docs/internals/simulator.md names.
 loss:
 	cargo run --release --locked -p podium-sim -- loss --seeds 1 --first $(SEED) $(if $(GUARANTEE),--guarantee $(GUARANTEE))
 
@@ -260,10 +260,10 @@ bench: image test-deps
 	cargo build $(PROGRAMS) -p podium-sim
 	cargo build --profile $(BUILD_PROFILE) --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
 	--example serve --example serve_dns --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
-	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
+	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
-# What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
+# What is too long for `make test`, for an hour: docs/internals/extended-suites.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
@@ -286,13 +286,13 @@ fuzz: build-deps
 	PODIUM_FUZZ=$(SEED) PODIUM_FUZZ_SEEDS=$(CORPUS) $(FUZZ)/target/$(TARGET)/release/podium-fuzz $(CORPUS) -verbosity=0 -print_final_stats=1 \
 	-seed=$(SEED) -max_total_time=$$(($(MINUTES) * 60)) -timeout=10 -rss_limit_mb=1024 -artifact_prefix=$(FUZZ)/found/ 2>&1
 
-# The control plane under hollow nodes, over the wire: docs/scale.md. STORIES=pods,death for less than all.
+# The control plane under hollow nodes, over the wire: docs/internals/scale.md. STORIES=pods,death for less than all.
 scale: build-deps
 	cargo run --profile $(BUILD_PROFILE) --locked -p podium-scale -- $(if $(filter command%,$(origin NODES)),--nodes $(NODES)) \
 	$(if $(MEMBERS),--members $(MEMBERS)) $(if $(FACTOR),--factor $(FACTOR)) \
 	$(if $(PODS),--pods $(PODS)) $(if $(STORIES),--stories $(STORIES)) $(if $(DEADLINE),--deadline $(DEADLINE))
 
-# Three members under changes and faults, for two hours or MINUTES: docs/soak.md. Several SEEDs may run side by side.
+# Three members under changes and faults, for two hours or MINUTES: docs/internals/soak.md. Several SEEDs may run side by side.
 soak: build-deps
 	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 

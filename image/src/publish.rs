@@ -1,4 +1,4 @@
-//! Release builder: writes all distributed artifacts, checksums and signatures to one directory. docs/releases.md lists the files.
+//! Release builder: writes all distributed artifacts, checksums and signatures to one directory. docs/internals/releases.md lists the files.
 //!
 //! The same images, binaries, commit and key produce the same bytes. This module neither compiles nor uploads anything.
 

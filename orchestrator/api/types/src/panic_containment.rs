@@ -3,7 +3,7 @@
 //! Boundaries do nothing until a program calls [`install`] or [`enable`], so tests and the simulator fail on every panic. After
 //! [`install`], a panic outside a boundary aborts the process. A boundary does not extend to the tasks and threads spawned in it.
 //!
-//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See docs/decisions/0004-panic-containment.md.
+//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See docs/internals/decisions/0004-panic-containment.md.
 
 use std::any::Any;
 use std::cell::Cell;

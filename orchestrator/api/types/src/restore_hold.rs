@@ -1,7 +1,7 @@
 //! The restore hold: keeps a restored cluster away from the external storage and addresses of the original cluster, which may still run.
 //!
 //! [`LABEL`] on the namespace `kube-system` puts the cluster on hold. The restore applies [`hold`] to the objects of the backup, and
-//! admission applies it to new ones. Controllers and nodes read the label of each object. `docs/backups.md` lists the effects.
+//! admission applies it to new ones. Controllers and nodes read the label of each object. `docs/concepts/backups.md` lists the effects.
 
 use serde_json::{Value, json};
 

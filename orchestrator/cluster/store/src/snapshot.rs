@@ -6,7 +6,7 @@
 //!
 //! Each block is a [`crate::format`] frame with its own checksum. The last holds a checksum of the whole file, which detects missing
 //! blocks. A snapshot is written to a temporary file, synced and renamed, so a complete one always exists. With encryption it is wrapped in
-//! [`crate::encryption::file`]. `docs/decisions/0001-own-snapshot-file.md` explains why no database is used.
+//! [`crate::encryption::file`]. `docs/internals/decisions/0001-own-snapshot-file.md` explains why no database is used.
 
 pub(crate) mod read;
 #[cfg(test)]

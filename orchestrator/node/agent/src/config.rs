@@ -16,7 +16,7 @@ pub struct Reserved {
 }
 
 impl Default for Reserved {
-    /// The system's idle usage from `docs/benchmarks.md`, plus headroom for page tables and bursts.
+    /// The system's idle usage from `docs/reference/benchmarks.md`, plus headroom for page tables and bursts.
     fn default() -> Self {
         Self { cpu_milli: 100, memory_bytes: 96 << 20 }
     }

@@ -8,7 +8,7 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use crate::{files, project};
 
 /// The pages whose commands are run.
-pub const TASKS: &str = "docs/tasks";
+pub const TASKS: &str = "docs/guides";
 
 /// A page in Markdown.
 #[derive(Debug, Default)]

@@ -1,5 +1,5 @@
 //! HorizontalPodAutoscaler suite: a web service whose load doubles and halves, and the accuracy and cost of resource metrics. `make
-//! campaign ONLY=autoscaling` runs it and updates `docs/autoscaling.md`. It needs an idle host, because an emulated machine counts stolen
+//! campaign ONLY=autoscaling` runs it and updates `docs/concepts/autoscaling.md`. It needs an idle host, because an emulated machine counts stolen
 //! time as CPU usage.
 
 use std::fmt::Write as _;
@@ -43,7 +43,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         write!(text, "\n{told}\n")?;
         rig.kubectl.run(&["delete", "hpa,deployments", "--all", "--cascade=foreground"])?;
     }
-    docs::fill(&project().join("docs/autoscaling.md"), "measured", &text)
+    docs::fill(&project().join("docs/concepts/autoscaling.md"), "measured", &text)
 }
 
 fn deploy(

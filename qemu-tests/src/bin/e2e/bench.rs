@@ -1,4 +1,4 @@
-//! Benchmark runner (`make bench`) for the results in docs/benchmarks.md.
+//! Benchmark runner (`make bench`) for the results in docs/reference/benchmarks.md.
 //!
 //! Each benchmark starts what it needs, takes medians of at least five runs, and returns Markdown tables, which replace its marked section
 //! of the page. Targets are defined next to their measurements.

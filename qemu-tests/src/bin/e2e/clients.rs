@@ -1,4 +1,4 @@
-//! Client compatibility suite, which generates the table in `docs/clients.md`.
+//! Client compatibility suite, which generates the table in `docs/reference/clients.md`.
 //!
 //! `make campaign ONLY=clients` runs it against the shipped image. `--kubeconfig` selects another cluster, such as the hollow nodes of
 //! `cargo run -p podium-scale --example hollow`.
@@ -80,7 +80,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
             let layout = rig.cluster.layout();
             let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
             let place = TestEnv { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
-            let page = arguments.page.unwrap_or_else(|| project().join("docs/clients.md"));
+            let page = arguments.page.unwrap_or_else(|| project().join("docs/reference/clients.md"));
             (all(&place)?, Some(page))
         }
     };

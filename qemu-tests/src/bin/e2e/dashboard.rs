@@ -1,5 +1,5 @@
 //! Dashboard test in Debian's Chromium against three machines. `make campaign ONLY=page MINUTES=0` runs it and updates the screenshots and
-//! measurements in `docs/page.md`.
+//! measurements in `docs/concepts/dashboard.md`.
 //!
 //! `visit.mjs` drives the browser. To change the cluster, it prints a request and reads a one-line reply.
 
@@ -44,7 +44,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         rig.kubectl.run(&["-n", namespace, "wait", "--for=condition=Ready", pod, POD_LIMIT])?;
     }
     let figures = visit(&mut rig, &script).with_context(|| rig.cluster.consoles())?;
-    let docs = project().join("docs/page.md");
+    let docs = project().join("docs/concepts/dashboard.md");
     let parts = [("picture", PICTURE), ("pictures", PICTURES), ("measured", figures.trim_end())];
     parts.iter().try_for_each(|(mark, text)| docs::fill(&docs, mark, &format!("\n{text}\n\n")))
 }

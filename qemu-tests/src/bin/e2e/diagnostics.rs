@@ -1,7 +1,7 @@
 //! Diagnostics suite: injects fifteen faults in turn into a three-machine cluster, and checks that Trouble objects and `podium why` report
 //! each one promptly and clear afterwards.
 //!
-//! `make campaign ONLY=troubles` runs it and updates `docs/why.md`. A failing case does not stop the others.
+//! `make campaign ONLY=troubles` runs it and updates `docs/reference/troubleshooting.md`. A failing case does not stop the others.
 
 mod cases;
 mod environment;
@@ -72,7 +72,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
     note("after", is_calm(&mut stage));
     if arguments.cases.is_empty() {
-        docs::fill(&project().join("docs/why.md"), "troubles", &format!("{table}\n"))?;
+        docs::fill(&project().join("docs/reference/troubleshooting.md"), "troubles", &format!("{table}\n"))?;
     }
     failed.dedup();
     let consoles = stage.rig.cluster.layout().cluster();

@@ -1,4 +1,4 @@
-//! Runs the unmodified third-party manifests of `docs/tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
+//! Runs the unmodified third-party manifests of `docs/internals/upstream-tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
 
 mod images;
 

@@ -39,10 +39,10 @@ fn source_files_have_headers_and_bounded_length() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Checks that the tests cited in `docs/security.md` exist.
+/// Checks that the tests cited in `docs/concepts/security.md` exist.
 #[test]
 fn security_page_cites_existing_tests() {
-    let page = std::fs::read_to_string(root().join("docs/security.md")).expect("the page");
+    let page = std::fs::read_to_string(root().join("docs/concepts/security.md")).expect("the page");
     let rows = page.lines().skip_while(|line| *line != "| attack | tests |").skip(2);
     let all: Vec<String> =
         sources().iter().map(|file| std::fs::read_to_string(file).expect("a source")).collect();
@@ -63,12 +63,12 @@ fn security_page_cites_existing_tests() {
 /// The number of conformance tests in Kubernetes 1.36.
 const BEHAVIOURS: usize = 446;
 
-/// Checks that each row of `docs/conformance.md` cites existing tests, an unserved kind, or text in `docs/not-yet.md`.
+/// Checks that each row of `docs/reference/conformance.md` cites existing tests, an unserved kind, or text in `docs/reference/limitations.md`.
 #[test]
 fn conformance_page_cites_existing_tests_or_limitations() {
     let read = |path: &Path| std::fs::read_to_string(path).expect("a file");
-    let page = read(&root().join("docs/conformance.md"));
-    let not_yet = read(&root().join("docs/not-yet.md"));
+    let page = read(&root().join("docs/reference/conformance.md"));
+    let not_yet = read(&root().join("docs/reference/limitations.md"));
     let all: Vec<(PathBuf, String)> =
         sources().into_iter().map(|file| (file.clone(), read(&file))).collect();
     let functions: BTreeSet<&str> = all
