@@ -12,7 +12,7 @@ jobs:
     timeout-minutes: 30
     env:
       RELEASE: ${{ vars.PODIUM_RELEASE }}
-      VERSION: 0.1.0
+      VERSION: 0.2.0
       KUBECONFIG: ${{ github.workspace }}/.podium/clusters/demo/kubeconfig
     steps:
       - uses: actions/checkout@v4

@@ -23,7 +23,7 @@ cluster:
   image: debian:12
   timeout: 30m
   variables:
-    VERSION: 0.1.0
+    VERSION: 0.2.0
     KUBECONFIG: $CI_PROJECT_DIR/.podium/clusters/demo/kubeconfig
   before_script:
     - apt-get update -qq

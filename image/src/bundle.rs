@@ -103,7 +103,11 @@ impl Bundle {
     /// # Errors
     /// Fails if the directory is not a bundle, or a file is missing or modified.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
-        ensure!(Self::is_in(folder), "{} is not a directory created by `podium bundle`", folder.display());
+        ensure!(
+            Self::is_in(folder),
+            "{} is not a directory created by `podium bundle`",
+            folder.display()
+        );
         checksums::check(folder)?;
         let part = |name| Some(folder.join(name)).filter(|path| path.exists());
         let image = folder.join(IMAGE);

@@ -28,7 +28,10 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<()> {
         let (digits, name) = line.split_once("  ").context("SHA256SUMS is damaged")?;
         let file = folder.join(name);
         if digest(&file)? != digits {
-            bail!("{} does not match its checksum in {SUMS}: it was damaged or changed", file.display());
+            bail!(
+                "{} does not match its checksum in {SUMS}: it was damaged or changed",
+                file.display()
+            );
         }
     }
     Ok(())

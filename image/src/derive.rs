@@ -47,7 +47,8 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let section = |name: &str| section(uki, name);
     let text = |name: &str| anyhow::Ok(std::str::from_utf8(section(name)?)?);
     let uname = text(".uname")?;
-    let built = built(text(".osrel")?).context("the image's os-release has no build time (BUILD_ID)")?;
+    let built =
+        built(text(".osrel")?).context("the image's os-release has no build time (BUILD_ID)")?;
     let os_release = os_release(change.version, built);
     let file = |(path, text): (&str, &String)| {
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
@@ -84,7 +85,8 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
 /// # Errors
 /// Fails if `uki` is not a Podium image.
 pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
-    let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing the initramfs")?;
+    let archive =
+        zstd::decode_all(section(uki, ".initrd")?).context("decompressing the initramfs")?;
     Ok(cpio::read(&archive)?)
 }
 

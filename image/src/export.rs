@@ -39,7 +39,10 @@ pub fn disk(
     out: &Path,
 ) -> anyhow::Result<()> {
     let bytes = gibibytes.saturating_mul(1 << 30);
-    ensure!(bytes >= fs::metadata(raw)?.len(), "the requested disk size of {gibibytes} GiB is smaller than the image");
+    ensure!(
+        bytes >= fs::metadata(raw)?.len(),
+        "the requested disk size of {gibibytes} GiB is smaller than the image"
+    );
     let machine = config.map(podium_init::config::decode).transpose()?.map(|it| it.machine);
     ensure!(
         machine.is_none_or(|it| it.encryption.is_none()),

@@ -27,12 +27,7 @@ pub enum FetchError {
     },
     /// The downloaded file does not match the locked checksum.
     #[error("{package} {version} has sha256 {found}, but the lock file expects {locked}")]
-    Checksum {
-        package: String,
-        version: String,
-        found: String,
-        locked: String,
-    },
+    Checksum { package: String, version: String, found: String, locked: String },
     /// A tool on the build host differs from the locked version.
     #[error(
         "the build host has {package} {found}, but the lock file expects {locked}: the image would differ. Install \

@@ -156,7 +156,8 @@ fn parse_line(line: &str) -> Result<(Role, Input), String> {
         if sha256.len() != 64 || !sha256.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(format!("{sha256:?} is not a valid sha256"));
         }
-        size_bytes = next("the size")?.parse().map_err(|_| "the size is not a number".to_owned())?;
+        size_bytes =
+            next("the size")?.parse().map_err(|_| "the size is not a number".to_owned())?;
     }
     match fields.next() {
         Some(extra) => Err(format!("unexpected extra field {extra:?}")),

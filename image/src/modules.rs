@@ -114,7 +114,9 @@ pub fn list<'a>(
     built_in: &[String],
 ) -> Vec<ModuleSpec<'a>> {
     let metal = metal::all().filter(|_| hardware == Hardware::Metal);
-    let more = more.iter().map(|name| list::wanted(name, LoadStage::Hardware, "requested in the build options"));
+    let more = more
+        .iter()
+        .map(|name| list::wanted(name, LoadStage::Hardware, "requested in the build options"));
     let mut all: Vec<ModuleSpec<'a>> = WANTED.to_vec();
     all.extend(metal.collect::<Vec<_>>());
     all.extend(more);

@@ -79,7 +79,8 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         formats::pack(&options.programs, &out.join(format!("{name}.tar.gz")))?;
         fs::write(out.join(format!("{name}.cdx.json")), programs.of_command_line(&commit)?)?;
         artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
-        fs::write(out.join("CHANGELOG.md"), git_history::changelog(project, version)?)?;
+        fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
+            .context("copy CHANGELOG.md")?;
         let public = if options.is_thrown_away { "THROW-AWAY-KEY.pub" } else { "release.pub" };
         fs::write(out.join(public), key.public_pem())?;
         let text = checksums::write(out)?;
@@ -93,7 +94,10 @@ impl<'a> OsImage<'a> {
         let (version, name) = (&options.version, built.uki.display());
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
         let own = Manifest::read(&uki).with_context(|| name.to_string())?.version;
-        ensure!(own.to_string() == *version, "{name} is version {own}, but the release is version {version}");
+        ensure!(
+            own.to_string() == *version,
+            "{name} is version {own}, but the release is version {version}"
+        );
         let list = built.uki.with_file_name(PACKAGES);
         let packages = fs::read_to_string(&list)
             .with_context(|| format!("{}: build the image again", list.display()))?;

@@ -58,7 +58,10 @@ impl Variant {
         let Some(url) = &self.config_url else { return Ok(CMDLINE.to_owned()) };
         let is_url = url.starts_with("https://") || url.starts_with("http://");
         let is_word = url.chars().all(|c| c.is_ascii_graphic() && c != '"');
-        ensure!(is_url && is_word, "{url:?} is not an HTTP(S) URL that can be put on the kernel command line");
+        ensure!(
+            is_url && is_word,
+            "{url:?} is not an HTTP(S) URL that can be put on the kernel command line"
+        );
         Ok(format!("{CMDLINE} {}={url}", podium_init::maintenance::CONFIG_URL))
     }
 

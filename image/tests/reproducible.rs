@@ -115,5 +115,8 @@ fn build_reports_package_missing_from_archive() {
     };
     let error = build(&options).expect_err("the input is gone");
     let said = format!("{error:#}");
-    assert!(said.contains("is no longer in the Debian archive") && said.contains("podium image pin"), "{said}");
+    assert!(
+        said.contains("is no longer in the Debian archive") && said.contains("podium image pin"),
+        "{said}"
+    );
 }

@@ -179,8 +179,9 @@ impl BootSlots {
             .map_err(|error| error.to_string())?;
         // Set the EFI variable first: it has no effect until the file it names exists.
         if let Some(image) = &wish.once {
-            firmware::boot_once(modules, image)
-                .map_err(|error| format!("cannot set the EFI variable that selects the next boot: {error}"))?;
+            firmware::boot_once(modules, image).map_err(|error| {
+                format!("cannot set the EFI variable that selects the next boot: {error}")
+            })?;
         }
         partition.rename(&wish.renames).map_err(|error| chain(&error))
     }

@@ -22,7 +22,9 @@ pub(crate) fn set() {
     // SAFETY: the handler calls `_exit` alone, which is async-signal-safe, and nothing else in this program uses this signal.
     match unsafe { signal(Signal::SIGALRM, SigHandler::Handler(ring)) } {
         Ok(_) => _ = alarm::set(SECONDS),
-        Err(error) => warn(&format!("cannot set the early boot timeout, so an early hang will not reboot the machine: {error}")),
+        Err(error) => warn(&format!(
+            "cannot set the early boot timeout, so an early hang will not reboot the machine: {error}"
+        )),
     }
 }
 

@@ -67,13 +67,18 @@ fn lack(init: &Init, machine: &Machine) -> Option<String> {
         ));
     }
     if let Some(name) = network::modules_for(&machine.network).find(|name| !modules.has(name)) {
-        return Some(format!("machine.network.links: the image has no {name} module; use the bare-metal image"));
+        return Some(format!(
+            "machine.network.links: the image has no {name} module; use the bare-metal image"
+        ));
     }
     // A configured module may add the sysctl.
     let unknown =
         machine.sysctls.keys().find(|it| machine.modules.is_empty() && !sysctl::exists(it));
     if let Some(name) = unknown {
-        return Some(format!("machine.sysctls.{}: the kernel has no such parameter", name.replace('/', ".")));
+        return Some(format!(
+            "machine.sysctls.{}: the kernel has no such parameter",
+            name.replace('/', ".")
+        ));
     }
     machine.network.lack(&hardware::ports())
 }
@@ -81,7 +86,9 @@ fn lack(init: &Init, machine: &Machine) -> Option<String> {
 /// Describes what an unconfigured machine would do with this config.
 fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
     if !init.config.is_missing() || matches!(init.state.status(), StateStatus::Locked { .. }) {
-        return Err("this machine belongs to a cluster and does not accept an initial config".to_owned());
+        return Err(
+            "this machine belongs to a cluster and does not accept an initial config".to_owned()
+        );
     }
     // The boot disk may hold a STATE, to which an unauthenticated client must not gain root access.
     install::has_own_drive(&mut init.modules.loader)?;
@@ -109,7 +116,11 @@ fn changes(
 ) -> Result<Vec<String>, String> {
     let [least, most] = LIMITS;
     if limit < least || limit > most {
-        return Err(format!("the timeout for trying a config must be from {} to {} s", least.as_secs(), most.as_secs()));
+        return Err(format!(
+            "the timeout for trying a config must be from {} to {} s",
+            least.as_secs(),
+            most.as_secs()
+        ));
     }
     if !init.state.is_mounted() {
         return Err("this machine has a config already, and cannot store a new one because STATE is not mounted".to_owned());
@@ -174,7 +185,9 @@ pub(crate) fn installed(init: &mut Init, succeeded: bool) {
         && let Some(esp) = table.partitions.first()
         && let Err(error) = firmware::boot_first(&mut init.modules.loader, esp)
     {
-        warn(&format!("cannot set the UEFI boot order; select {path} in the firmware setup: {error}"));
+        warn(&format!(
+            "cannot set the UEFI boot order; select {path} in the firmware setup: {error}"
+        ));
     }
     init.shut_down(ShutdownKind::Reboot, &format!("installed to {path}"), Duration::from_secs(1));
 }

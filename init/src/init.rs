@@ -181,7 +181,9 @@ impl Init {
             Some(Verdict::Bless) => {
                 match self.boots.bless() {
                     Ok(()) => say(&format!("version {} is blessed", self.release.version)),
-                    Err(error) => warn(&format!("cannot mark the running version as good: {error}")),
+                    Err(error) => {
+                        warn(&format!("cannot mark the running version as good: {error}"))
+                    }
                 }
                 self.broadcast(&Event::Slots(self.boots.status().clone()));
             }

@@ -200,7 +200,11 @@ mod tests {
         for (path, wipe, said) in [
             ("b", false, "b (8.6 GB, hdd) holds data (XFS); `machine.install.wipe: true`"),
             ("[be]", true, "machine.install.disk matches several disks"),
-            ("a", true, "machine.install.disk matches no disk of 1 GiB or more; the machine has a ("),
+            (
+                "a",
+                true,
+                "machine.install.disk matches no disk of 1 GiB or more; the machine has a (",
+            ),
         ] {
             let refusal = chosen(&disks, path, wipe).expect_err(path);
             assert!(refusal.starts_with(said), "{refusal}");

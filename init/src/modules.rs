@@ -67,7 +67,9 @@ impl Modules {
         match child.receive(&mut self.loader) {
             Ok(failed) => self.failed = failed,
             Err(error) => {
-                warn(&format!("the module loader process failed: {error}; loading the remaining modules in PID 1"));
+                warn(&format!(
+                    "the module loader process failed: {error}; loading the remaining modules in PID 1"
+                ));
                 self.child = None;
             }
         }

@@ -35,7 +35,9 @@ pub struct OsVersion {
 
 /// Error parsing an OS version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a valid version: expected three numbers such as 0.2.0, in at most {VERSION_BYTES_MAX} characters")]
+#[error(
+    "{0:?} is not a valid version: expected three numbers such as 0.2.0, in at most {VERSION_BYTES_MAX} characters"
+)]
 pub struct BadVersion(String);
 
 impl fmt::Display for OsVersion {

@@ -400,9 +400,7 @@ pub enum ClockSource {
     /// The image's build time, because the clock was earlier than that.
     BuildTime,
     /// A time server.
-    Sntp {
-        server: IpAddr,
-    },
+    Sntp { server: IpAddr },
 }
 
 /// Status of the supervised `node` process.

@@ -38,7 +38,9 @@ impl QuorumReport {
             return Some(format!("{leader} leads the cluster: there is nothing to recover"));
         }
         if since.is_none() {
-            return Some(format!("{node} has not yet determined whether any voter leads the cluster; try again"));
+            return Some(format!(
+                "{node} has not yet determined whether any voter leads the cluster; try again"
+            ));
         }
         if here.len() > missing.len() {
             let here = here.join(", ");

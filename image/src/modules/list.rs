@@ -71,12 +71,12 @@ pub const WANTED: &[ModuleSpec] = &[
     // Watchdogs load before the pstore backend, because firmware calls can hang too.
     wanted("i6300esb", LoadStage::Guard, "watchdog of QEMU"),
     wanted("wdat_wdt", LoadStage::Guard, "ACPI watchdog of servers"),
+    wanted("efi-pstore", LoadStage::Early, "saves the kernel log in EFI variables on a panic"),
     wanted(
-        "efi-pstore",
-        LoadStage::Early,
-        "saves the kernel log in EFI variables on a panic",
+        "softdog",
+        LoadStage::SoftGuard,
+        "software watchdog for machines without a hardware one",
     ),
-    wanted("softdog", LoadStage::SoftGuard, "software watchdog for machines without a hardware one"),
     wanted(
         "efivarfs",
         LoadStage::Variables,

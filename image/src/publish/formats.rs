@@ -94,7 +94,8 @@ fn settle_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let mut descriptor = vec![0; usize::try_from(sectors)? * SECTOR_BYTES];
     file.read_exact_at(&mut descriptor, at)?;
     let text = std::str::from_utf8(&descriptor)?;
-    let (front, rest) = text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
+    let (front, rest) =
+        text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
     let (_, rest) = rest.split_once('\n').context("the output of qemu-img is not a valid VMDK")?;
     let mut settled =
         format!("{front}\nCID={}\n{}", hex(id), rest.trim_end_matches('\0')).into_bytes();

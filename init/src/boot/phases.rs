@@ -93,7 +93,9 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     // Subscribe before scanning, so that a device added in between is seen twice rather than missed.
     match Uevents::open() {
         Ok(uevents) => init.devices.uevents = Some(uevents),
-        Err(error) => warn(&format!("cannot listen for uevents, so hotplugged devices will not be detected: {error}")),
+        Err(error) => warn(&format!(
+            "cannot listen for uevents, so hotplugged devices will not be detected: {error}"
+        )),
     }
     let modules = &mut init.modules.loader;
     let mut failed = modules.load_list(ModuleList::Early);
@@ -139,7 +141,9 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
             close_tpm();
             init.config.settle(*encrypted);
             if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
-                warn("STATE was created without encryption and stays unencrypted until the machine is reset");
+                warn(
+                    "STATE was created without encryption and stays unencrypted until the machine is reset",
+                );
             }
             let verb = if *made { "made on" } else { "found on" };
             let how = if *encrypted { "encrypted, " } else { "" };
@@ -161,7 +165,10 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
 fn close_tpm() {
     match Tpm::open().and_then(|mut tpm| tpm.close()) {
         Ok(()) | Err(TpmError::Absent) => {}
-        Err(error) => warn(&format!("cannot lock the TPM, so privileged pods may be able to unseal keys: {}", chain(&error))),
+        Err(error) => warn(&format!(
+            "cannot lock the TPM, so privileged pods may be able to unseal keys: {}",
+            chain(&error)
+        )),
     }
 }
 
@@ -199,7 +206,11 @@ pub(super) fn tune(init: &mut Init) -> Outcome {
         return Ok("waits for STATE".to_owned());
     }
     let failed = init.tune();
-    if failed.is_empty() { Ok("applied from the machine config".to_owned()) } else { Err(failed.join("; ")) }
+    if failed.is_empty() {
+        Ok("applied from the machine config".to_owned())
+    } else {
+        Err(failed.join("; "))
+    }
 }
 
 /// Starts the node if it has a config and STATE. Otherwise starts maintenance mode or the installer to obtain them.

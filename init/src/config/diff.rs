@@ -31,7 +31,8 @@ pub fn between(
     let refuse = |field: &str| Problem {
         field: field.to_owned(),
         line: None,
-        reason: "cannot change on a member of a cluster: reset the machine and set it up again".to_owned(),
+        reason: "cannot change on a member of a cluster: reset the machine and set it up again"
+            .to_owned(),
     };
     let problems: Vec<Problem> = fixed.chain(renamed).map(refuse).collect();
     if !problems.is_empty() {

@@ -45,9 +45,7 @@ pub(crate) enum Decision {
         repair: bool,
     },
     /// Create a partition table with STATE as the only partition.
-    Make {
-        disk: String,
-    },
+    Make { disk: String },
     /// Write nothing.
     Refuse {
         /// Explanation that names the disks.

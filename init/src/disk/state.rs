@@ -218,7 +218,10 @@ impl StatePartition {
         let secret = match self.secret.take() {
             Some(secret) => {
                 if let Err(error) = head.seal_again(&secret).and_then(|()| head.write(device)) {
-                    warn(&format!("cannot reseal the STATE key, so the next boot will also need the recovery key: {}", chain(&error)));
+                    warn(&format!(
+                        "cannot reseal the STATE key, so the next boot will also need the recovery key: {}",
+                        chain(&error)
+                    ));
                 }
                 secret
             }

@@ -31,7 +31,9 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
     let device = find_or_make(storage)?;
     let made = match ext4::probe(&device).map_err(|error| error.to_string())? {
         PartitionContents::Ext4 => false,
-        PartitionContents::Foreign => return Err(format!("{} does not contain an ext4 file system", device.display())),
+        PartitionContents::Foreign => {
+            return Err(format!("{} does not contain an ext4 file system", device.display()));
+        }
         PartitionContents::Empty => {
             ext4::make(Path::new(ext4::TEMPLATE), &device).map_err(|error| chain(&error))?;
             true
@@ -56,7 +58,10 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         }
         (Some(device), None) => return Ok(device),
         (None, _) if Path::new(KNOWN).join(&storage.name).exists() => {
-            return Err("the disk that had this name is missing; a replacement disk needs a new name".to_owned());
+            return Err(
+                "the disk that had this name is missing; a replacement disk needs a new name"
+                    .to_owned(),
+            );
         }
         (None, _) => {}
     }

@@ -267,9 +267,9 @@ impl Disks {
         fits(needed, left)?;
         let (folder, path) = (&disk.folder, disk.unfinished(order.name));
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(failed("make", folder))?;
+        made.map_err(failed("create", folder))?;
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-        let file = file.map_err(failed("make", &path))?;
+        let file = file.map_err(failed("create", &path))?;
         file.set_len(bytes).map_err(failed("lengthen", &path))?;
         Ok((disk, file))
     }
@@ -312,7 +312,8 @@ fn finish(disk: &Disk, file: &File, order: &FileSpec<'_>) -> Result<u64, DiskErr
 fn fill_holes(path: &Path) -> Result<(), DiskError> {
     let file = File::options().write(true).open(path).map_err(failed("open", path))?;
     let bytes = file.metadata().map_err(failed("stat", path))?.len();
-    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(failed("allocate space for", path))
+    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes)
+        .map_err(failed("allocate space for", path))
 }
 
 fn fits(needed_bytes: u64, left_bytes: u64) -> Result<(), DiskError> {

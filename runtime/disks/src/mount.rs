@@ -52,7 +52,7 @@ pub(crate) fn set_flag(folder: &Path, flag: &str) -> io::Result<()> {
 
 /// Attaches a detached mount, and creates the mount point if needed.
 pub(crate) fn put(mount: &OwnedFd, folder: &Path) -> Result<(), DiskError> {
-    std::fs::create_dir_all(folder).map_err(failed("make", folder))?;
+    std::fs::create_dir_all(folder).map_err(failed("create", folder))?;
     move_mount(mount, "", CWD, folder, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(failed("mount on", folder))
 }

@@ -67,7 +67,7 @@ impl Client {
 
     /// Creates a world-writable directory in an export. Fails like [`Client::mount`].
     pub fn make_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
-        self.in_export(export, name, "make", directory::make)
+        self.in_export(export, name, "create", directory::make)
     }
 
     /// Recursively removes a directory of an export, without following symlinks. Fails like [`Client::mount`].

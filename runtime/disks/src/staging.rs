@@ -80,7 +80,7 @@ impl Disks {
             let mounted = mount::detached("ext4", &device.to_string_lossy(), &options);
             let above = self.layout.state.join(MOUNTS);
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
-            made.map_err(failed("make", &above))?;
+            made.map_err(failed("create", &above))?;
             mount::put(&mounted.map_err(failed("mount", Path::new(name)))?, &folder)?;
         }
         if !mount::each(options).any(|option| option == "ro") {
@@ -172,7 +172,7 @@ impl Disks {
         }
         let (root, mark) = (open(&folder)?, folder.with_extension(FROZEN));
         let was_marked = mark.exists();
-        File::create(&mark).map_err(failed("make", &mark))?;
+        File::create(&mark).map_err(failed("create", &mark))?;
         match ext4::freeze(&root) {
             Err(error) if was_marked && error.kind() == ErrorKind::ResourceBusy => Ok(()),
             Err(error) => {
@@ -220,7 +220,9 @@ pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     });
     for mark in mirrored {
         // A thaw blocks while I/O is held, and only the caller can release the hold.
-        std::thread::Builder::new().spawn(move || thaw(&mark)).map_err(failed("thaw volumes in", state))?;
+        std::thread::Builder::new()
+            .spawn(move || thaw(&mark))
+            .map_err(failed("thaw volumes in", state))?;
     }
     plain.iter().map(|mark| thaw(mark)).collect::<Vec<_>>().into_iter().collect()
 }

@@ -66,30 +66,16 @@ pub enum PullError {
     },
     /// The manifest or configuration is invalid.
     #[error("failed to pull image {reference:?}: {reason}")]
-    Invalid {
-        reference: String,
-        reason: String,
-    },
+    Invalid { reference: String, reason: String },
     /// The image has no variant for this platform.
     #[error("failed to pull image {reference:?}: no match for platform {platform} in manifest: it has {}", available.join(", "))]
-    Platform {
-        reference: String,
-        platform: Platform,
-        available: Vec<String>,
-    },
+    Platform { reference: String, platform: Platform, available: Vec<String> },
     /// A layer cannot be unpacked.
     #[error("failed to pull image {reference:?}: layer {layer}: {}", chain(source))]
-    Unpack {
-        reference: String,
-        layer: Digest,
-        source: UnpackError,
-    },
+    Unpack { reference: String, layer: Digest, source: UnpackError },
     /// The image store failed.
     #[error("failed to pull image {reference:?}: {}", chain(source))]
-    Disk {
-        reference: String,
-        source: StoreError,
-    },
+    Disk { reference: String, source: StoreError },
 }
 
 fn join(places: &[RegistryError]) -> String {

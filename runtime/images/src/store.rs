@@ -119,7 +119,7 @@ impl Store {
         let store = Self { root, count: Arc::default(), seen: Arc::default() };
         for folder in BY_DIGEST.into_iter().chain(["images", "names"]) {
             let path = store.root.join(folder);
-            fs::create_dir_all(&path).map_err(StoreError::of("make", &path))?;
+            fs::create_dir_all(&path).map_err(StoreError::of("create", &path))?;
         }
         for path in store.paths("ingest")? {
             // Downloads are plain files named by digest. Everything else is incomplete.
@@ -149,14 +149,14 @@ impl Store {
         let path = self.temporary("layer");
         fs::create_dir(&path)
             .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
-            .map_err(StoreError::of("make", &path))?;
+            .map_err(StoreError::of("create", &path))?;
         Ok(path)
     }
 
     /// Creates an unlinked temporary file, and returns it with its former path.
     pub(crate) fn nameless(&self) -> Result<(File, PathBuf), StoreError> {
         let path = self.temporary("archive");
-        let file = File::create_new(&path).map_err(StoreError::of("make", &path))?;
+        let file = File::create_new(&path).map_err(StoreError::of("create", &path))?;
         remove(&path)?;
         Ok((file, path))
     }

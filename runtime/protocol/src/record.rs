@@ -21,9 +21,7 @@ pub enum RecordError {
     },
     /// The file is corrupt or has another version.
     #[error("{} is damaged or of another version", path.display())]
-    Damaged {
-        path: PathBuf,
-    },
+    Damaged { path: PathBuf },
 }
 
 /// Writes a record atomically and durably.

@@ -14,9 +14,7 @@ pub enum Request {
     /// Create a container, whose init process waits for `Start`. Answered by [`Reply::Created`].
     Create(Box<ContainerConfig>),
     /// Start a created container. Answered by [`Reply::Done`].
-    Start {
-        id: String,
-    },
+    Start { id: String },
     /// Signal a container's init process. Answered by [`Reply::Done`], even if it has exited.
     Signal {
         id: String,
@@ -27,16 +25,11 @@ pub enum Request {
     },
     /// Remove the mounts, cgroup and files of an unstarted or exited container, except its exit record and log. Answered by
     /// [`Reply::Done`], even for an unknown container.
-    Remove {
-        id: String,
-    },
+    Remove { id: String },
     /// Run a process in a running container. Answered by [`Reply::ExecStarted`], later [`Reply::ExecExited`].
     Exec(ExecConfig),
     /// Set the size of a container's terminal. Answered by [`Reply::Done`].
-    Resize {
-        id: String,
-        size: TerminalSize,
-    },
+    Resize { id: String, size: TerminalSize },
     /// Kill all containers. Answered by [`Reply::Done`] once the signals are sent; the exits follow as events.
     StopPod,
     /// Exit the shim. Rejected with [`FailureKind::WrongState`] while a container runs. Answered by [`Reply::Done`].
@@ -44,9 +37,7 @@ pub enum Request {
     /// Attach to a container. The request carries descriptors for standard input, output and error, which may be `/dev/null` and are made
     /// non-blocking. A slow reader blocks the container's output, and is detached after reading nothing for minutes. Answered by
     /// [`Reply::Done`]; the attachment ends with the connection or the container.
-    Attach {
-        id: String,
-    },
+    Attach { id: String },
 }
 
 /// A shim's reply.
@@ -155,9 +146,7 @@ pub enum Event {
     /// A container was created, started or exited.
     Changed(ContainerStatus),
     /// A container was removed.
-    Removed {
-        id: String,
-    },
+    Removed { id: String },
 }
 
 /// A failed request.

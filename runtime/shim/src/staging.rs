@@ -115,7 +115,7 @@ fn stack(
     users: Option<&UserNamespace>,
 ) -> Result<PathBuf, StagingError> {
     let whole = point.with_extension("image");
-    fs::create_dir_all(&whole).map_err(failed("make", &whole))?;
+    fs::create_dir_all(&whole).map_err(failed("create", &whole))?;
     let mut layers = layers(image, point, users)?;
     if layers.len() == 1 {
         // overlayfs needs two lower layers, so add the empty directory.
@@ -203,7 +203,7 @@ fn bind(
     );
     let made =
         if kind == FileType::Directory { fs::create_dir_all(point) } else { fs::write(point, "") };
-    made.map_err(failed("make", point))?;
+    made.map_err(failed("create", point))?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH

@@ -255,14 +255,13 @@ fn now(api: &Api) -> anyhow::Result<()> {
             };
         Ok((said.len() >= wanted).then_some(said))
     };
-    let said = progress::during("running the BackupPlan", || {
-        progress::until(PATIENCE, PAUSE, look)
-    })?
-    .ok_or_else(|| {
-        ExitReason::Late.because(
+    let said =
+        progress::during("running the BackupPlan", || progress::until(PATIENCE, PAUSE, look))?
+            .ok_or_else(|| {
+                ExitReason::Late.because(
             "timed out waiting for the backup; check its progress with `kubectl get backupplan`",
         )
-    })?;
+            })?;
     let line = |it: &Value| {
         format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
     };

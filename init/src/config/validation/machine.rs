@@ -81,7 +81,10 @@ impl Validator<'_> {
             );
         }
         if machine.hostname.is_some() {
-            self.problem("netboot.machine.hostname", "must not be set: every network-booted machine would get the same hostname");
+            self.problem(
+                "netboot.machine.hostname",
+                "must not be set: every network-booted machine would get the same hostname",
+            );
         }
         if machine.network.links.iter().any(|link| !link.addressing.addresses.is_empty()) {
             self.problem(
@@ -130,7 +133,8 @@ impl Validator<'_> {
             let field = format!("{at}[{number}].name");
             self.label(&field, &name);
             if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
-                let reason = format!("must be unique and at most {STORAGE_NAME_MAX} characters long");
+                let reason =
+                    format!("must be unique and at most {STORAGE_NAME_MAX} characters long");
                 self.problem(field, reason);
             }
             let disk = self.drives(&format!("{at}[{number}].disk"), disk);
@@ -175,7 +179,10 @@ impl Validator<'_> {
             let within = |of: &str| domain == of || domain.ends_with(&format!(".{of}"));
             let is_own = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
             if !is_own && (within("kubernetes.io") || within("k8s.io")) {
-                self.problem(field, "is a label that only an administrator may set: use `kubectl label node`");
+                self.problem(
+                    field,
+                    "is a label that only an administrator may set: use `kubectl label node`",
+                );
             }
         }
     }

@@ -69,7 +69,10 @@ impl Validator<'_> {
             let rule = format!("must be at most {NAME_MAX} letters, digits, '-', '_' and '.'");
             self.problem(format!("{at}.name"), format!("{rule}, found {name:?}"));
         } else if !name.is_empty() && before.iter().any(|other| other.name == name) {
-            self.problem(format!("{at}.name"), format!("{name} is already the name of another link"));
+            self.problem(
+                format!("{at}.name"),
+                format!("{name} is already the name of another link"),
+            );
         }
         let addressing = self.addressing(at, &link);
         let kind = match (link.port, link.bond, link.vlan) {

@@ -162,7 +162,10 @@ fn listener(spec: &Value) -> Listener {
         ..Listener::default()
     };
     if OWN_PORTS.iter().any(|own| own.contains(&port)) {
-        listener.refusal = Some(("PortUnavailable", format!("port {port} is reserved on the nodes; use another port")));
+        listener.refusal = Some((
+            "PortUnavailable",
+            format!("port {port} is reserved on the nodes; use another port"),
+        ));
     }
     let asked = items(&spec["allowedRoutes"], "kinds");
     let is = |it: &Value, kind: &str| {
@@ -170,7 +173,8 @@ fn listener(spec: &Value) -> Listener {
     };
     listener.kinds.retain(|kind| asked.is_empty() || asked.iter().any(|it| is(it, kind)));
     if let Some(odd) = asked.iter().find(|it| !listener.kinds.iter().any(|kind| is(it, kind))) {
-        let why = format!("allowedRoutes.kinds: {} is not supported by this listener", text(odd, "kind"));
+        let why =
+            format!("allowedRoutes.kinds: {} is not supported by this listener", text(odd, "kind"));
         listener.unresolved = Some(("InvalidRouteKinds", why));
     }
     listener
@@ -206,19 +210,26 @@ fn door(
     let mut shown = Vec::new();
     for reference in items(&spec["tls"], "certificateRefs") {
         let key = target(reference, "Secret", namespace);
-        let key = key.ok_or((INVALID, "tls.certificateRefs may only refer to Secrets".to_owned()))?;
+        let key =
+            key.ok_or((INVALID, "tls.certificateRefs may only refer to Secrets".to_owned()))?;
         if !draft.charter.allows("Gateway", namespace, &key) {
             return Err(not_granted(&key));
         }
         shown.push(draft.certificate(&key).map_err(|why| (INVALID, why))?);
     }
     if shown.is_empty() {
-        return Err((INVALID, "tls.certificateRefs must contain at least one certificate".to_owned()));
+        return Err((
+            INVALID,
+            "tls.certificateRefs must contain at least one certificate".to_owned(),
+        ));
     }
     Ok(TlsMode::Terminate(shown))
 }
 
 /// The error for a missing ReferenceGrant. It does not reveal whether the referenced object exists.
 pub(crate) fn not_granted(key: &ObjectKey) -> RouteProblem {
-    ("RefNotPermitted", format!("no ReferenceGrant in namespace {} allows the reference to {key}", key.namespace))
+    (
+        "RefNotPermitted",
+        format!("no ReferenceGrant in namespace {} allows the reference to {key}", key.namespace),
+    )
 }

@@ -140,7 +140,8 @@ impl Reader<'_, '_> {
             for item in items(&rule["http"], "paths") {
                 let said = Some(text(item, "path")).filter(|it| !it.is_empty()).unwrap_or("/");
                 let Some(path) = path::normal(said) else {
-                    self.flaws.insert(("UnsupportedValue", format!("{said:?} is not a valid path")));
+                    self.flaws
+                        .insert(("UnsupportedValue", format!("{said:?} is not a valid path")));
                     continue;
                 };
                 let prefix = path.trim_end_matches('/');
@@ -201,7 +202,12 @@ impl Reader<'_, '_> {
     fn action(&mut self, backend: &Value) -> Action {
         let (service, port) = (&backend["service"], &backend["service"]["port"]);
         let found = if let Some(guard) = self.guard {
-            Err(("UnsupportedValue", format!("all requests are rejected: access control annotation {guard} is not supported")))
+            Err((
+                "UnsupportedValue",
+                format!(
+                    "all requests are rejected: access control annotation {guard} is not supported"
+                ),
+            ))
         } else if service.is_object() {
             let key = ObjectKey::new(SERVICES, &self.owner.0, text(service, "name"));
             let field = if text(port, "name").is_empty() { "number" } else { "name" };

@@ -93,10 +93,13 @@ fn parent(
     }
     let attached = match (is_there, listeners.is_empty(), attached.is_empty()) {
         (false, ..) => Err(("NoMatchingParent", "the Gateway has no such listener")),
-        (_, true, _) => {
-            Err(("NotAllowedByListeners", "no listener allows routes of this kind from this namespace"))
+        (_, true, _) => Err((
+            "NotAllowedByListeners",
+            "no listener allows routes of this kind from this namespace",
+        )),
+        (.., true) => {
+            Err(("NoMatchingListenerHostname", "no listener matches the route's hostnames"))
         }
-        (.., true) => Err(("NoMatchingListenerHostname", "no listener matches the route's hostnames")),
         _ => Ok(attached),
     };
     let attached = attached.map_err(|(reason, why)| (reason, why.to_owned()));

@@ -203,7 +203,9 @@ impl PolicyReconciler {
             compiled.closed.get(link),
         ) {
             (Some(refusal), _) => Err(refusal.clone()),
-            (None, Some(DenyReason::Unknown)) => Err("the node does not know the pod's identity".to_owned()),
+            (None, Some(DenyReason::Unknown)) => {
+                Err("the node does not know the pod's identity".to_owned())
+            }
             (None, Some(DenyReason::Inherited(address))) => {
                 Err(format!("other nodes still attribute its address {address} to a previous pod"))
             }

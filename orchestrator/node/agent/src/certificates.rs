@@ -75,7 +75,8 @@ impl Certificates {
         wish: PodCertificateParams,
     ) -> LatestCredential {
         let begin = || {
-            let (latest, receiver) = watch::channel(Err("the signer has not responded yet".to_owned()));
+            let (latest, receiver) =
+                watch::channel(Err("the signer has not responded yet".to_owned()));
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
             let (pod, news) = (pod.clone(), self.news.clone());
             let renewal = Renewal { pod, wish, source, events, news, latest };
@@ -154,8 +155,9 @@ impl Renewal {
     /// Obtains a new credential and its renewal deadline.
     async fn obtain(&self) -> Result<(Credential, Deadline), RequestFailure> {
         let filed = self.source.request(&self.pod, &self.wish).await;
-        let SubmittedRequest { name, key } = filed
-            .map_err(|error| RequestFailure::Unanswered(format!("cannot submit the request: {error}")))?;
+        let SubmittedRequest { name, key } = filed.map_err(|error| {
+            RequestFailure::Unanswered(format!("cannot submit the request: {error}"))
+        })?;
         let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
         loop {
             sleep(pause).await;
@@ -173,7 +175,9 @@ impl Renewal {
                         "the request was deleted before the signer responded".to_owned(),
                     ));
                 }
-                Err(error) => tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status"),
+                Err(error) => {
+                    tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status")
+                }
             }
         }
     }

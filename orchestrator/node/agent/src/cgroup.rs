@@ -35,7 +35,7 @@ pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, C
     write(&group.join("cgroup.subtree_control"), &wanted)?;
     for part in parent.components().filter(|part| matches!(part, std::path::Component::Normal(_))) {
         group.push(part);
-        fs::create_dir_all(&group).map_err(error("make", &group))?;
+        fs::create_dir_all(&group).map_err(error("create", &group))?;
         write(&group.join("cgroup.subtree_control"), &wanted)?;
     }
     Ok(lacks)

@@ -247,7 +247,9 @@ fn devices(
 ) -> Result<Vec<Device>, String> {
     let device = |VolumeDevice { name, device_path }: &VolumeDevice| {
         let volume = volumes.get(name).filter(|volume| volume.block).ok_or_else(|| {
-            format!("volume {name} does not have volumeMode Block, but is specified in volumeDevices")
+            format!(
+                "volume {name} does not have volumeMode Block, but is specified in volumeDevices"
+            )
         })?;
         let source = volume.path.to_string_lossy().into_owned();
         Ok(Device { source, destination: absolute(device_path), read_only: volume.read_only })
@@ -280,13 +282,16 @@ fn run_as(
 ) -> Result<RunAs, String> {
     let id = |what: &str, own: Option<i64>, pods: Option<i64>| match own.or(pods) {
         None => Ok(None),
-        Some(id) => u32::try_from(id).map(Some).map_err(|_| format!("{what} {id} is not a valid ID")),
+        Some(id) => {
+            u32::try_from(id).map(Some).map_err(|_| format!("{what} {id} is not a valid ID"))
+        }
     };
     let mut supplemental_groups = Vec::new();
     let groups = pod.and_then(|pod| pod.supplemental_groups.as_deref()).unwrap_or_default();
     for group in groups.iter().copied().chain(pod.and_then(|pod| pod.fs_group)) {
-        supplemental_groups
-            .push(u32::try_from(group).map_err(|_| format!("group {group} is not a valid group ID"))?);
+        supplemental_groups.push(
+            u32::try_from(group).map_err(|_| format!("group {group} is not a valid group ID"))?,
+        );
     }
     let own = |field: fn(&SecurityContext) -> Option<i64>| context.and_then(field);
     let pods = |field: fn(&PodSecurityContext) -> Option<i64>| pod.and_then(field);

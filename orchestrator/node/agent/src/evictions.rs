@@ -41,7 +41,11 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
         let (swept, evictions) = looked.await.unwrap_or_default();
         kept = swept;
         for Eviction { uid, verdict } in evictions {
-            tracing::warn!(pod = uid, message = verdict.message, "evicting pod because of disk usage");
+            tracing::warn!(
+                pod = uid,
+                message = verdict.message,
+                "evicting pod because of disk usage"
+            );
             pods.evict(&uid, verdict);
         }
         wait = LOOK.max(began.elapsed().saturating_mul(REST));

@@ -55,20 +55,11 @@ pub enum Change {
     /// A pod on this node was created or updated.
     Pod(Arc<Pod>),
     /// No pod with this name is bound to this node. It may never have existed.
-    PodRemoved {
-        namespace: String,
-        name: String,
-    },
+    PodRemoved { namespace: String, name: String },
     /// A ConfigMap was created, updated or deleted.
-    ConfigMap {
-        namespace: String,
-        name: String,
-    },
+    ConfigMap { namespace: String, name: String },
     /// A Secret was created, updated or deleted.
-    Secret {
-        namespace: String,
-        name: String,
-    },
+    Secret { namespace: String, name: String },
     /// ClusterTrustBundles were created, updated or deleted.
     TrustBundles,
     /// A PVC, PV, VolumeAttachment, CSIDriver or this node's Node was created, updated or deleted.
@@ -132,9 +123,7 @@ pub trait EventSink: Send + Sync + 'static {
 /// A failure to attach a pod to the network or to detach it.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct NetworkError(
-    pub String,
-);
+pub struct NetworkError(pub String);
 
 /// The agent's interface to the pod network (the counterpart of CNI). All methods are idempotent.
 pub trait PodNetwork: Send + Sync + 'static {
@@ -240,9 +229,7 @@ pub struct PodToken {
 /// A failed token request.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct TokenError(
-    pub String,
-);
+pub struct TokenError(pub String);
 
 /// Source of ServiceAccount tokens for pods.
 pub trait TokenSource: Send + Sync + 'static {
@@ -302,9 +289,7 @@ pub enum SignerResponse {
 /// A failure to create or read a PodCertificateRequest.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct CertificateError(
-    pub String,
-);
+pub struct CertificateError(pub String);
 
 /// Source of pod certificates.
 pub trait CertificateSource: Send + Sync + 'static {
@@ -326,9 +311,7 @@ pub trait CertificateSource: Send + Sync + 'static {
 /// A failure to start a shim.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct LaunchError(
-    pub String,
-);
+pub struct LaunchError(pub String);
 
 /// Starts shims.
 pub trait ShimLauncher: Send + Sync + 'static {

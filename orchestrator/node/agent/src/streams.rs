@@ -67,10 +67,7 @@ pub enum StreamError {
     NoSandbox(String),
     /// Connecting to the port on the pod's loopback address failed.
     #[error("failed to connect to localhost:{port} inside the pod's network namespace: {reason}", reason = source.kind())]
-    Port {
-        port: u16,
-        source: io::Error,
-    },
+    Port { port: u16, source: io::Error },
     /// The pod has no address yet.
     #[error("pod {0} has no address")]
     NoAddress(String),

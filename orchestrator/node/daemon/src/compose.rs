@@ -404,8 +404,8 @@ impl NodeContext {
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
-        let listener =
-            podium_peer::bind(address).with_context(|| format!("cannot bind the API proxy to {address}"))?;
+        let listener = podium_peer::bind(address)
+            .with_context(|| format!("cannot bind the API proxy to {address}"))?;
         let (directory, own) = (self.directory.clone(), self.machine.addresses.clone());
         let voters = move || {
             let (directory, own) = (directory.borrow(), own.borrow());
@@ -599,8 +599,8 @@ impl NodeContext {
         voter.aggregate(&server);
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn ClientCertSigner>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
-        let listener =
-            podium_peer::bind(address).with_context(|| format!("cannot bind the API server to {address}"))?;
+        let listener = podium_peer::bind(address)
+            .with_context(|| format!("cannot bind the API server to {address}"))?;
         let shutdown = async move {
             let _ = closed.wait_for(|closed| *closed).await;
         };

@@ -157,8 +157,11 @@ impl MachineStreams for Machines {
             }
             let ask =
                 async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
-            let late =
-                || Status::service_unavailable(format!("timed out fetching resource usage from {machine}"));
+            let late = || {
+                Status::service_unavailable(format!(
+                    "timed out fetching resource usage from {machine}"
+                ))
+            };
             let limit = if depth == StatsDetail::Load { MEASURING } else { COUNTING };
             tokio::time::timeout(limit, ask).await.map_err(|_| late())?
         })
@@ -189,7 +192,9 @@ impl MachineStreams for Machines {
             }
             let ask =
                 async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
-            let late = || Status::service_unavailable(format!("timed out fetching metrics from {machine}"));
+            let late = || {
+                Status::service_unavailable(format!("timed out fetching metrics from {machine}"))
+            };
             tokio::time::timeout(MEASURING, ask).await.map_err(|_| late())?
         })
     }

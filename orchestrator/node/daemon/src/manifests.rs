@@ -89,7 +89,9 @@ pub(crate) async fn run(maker: ManifestInstaller) {
             Ok(0) => return,
             Ok(left) => tracing::debug!(left, "some bootstrap manifests are still pending"),
             Err(StoreError::Stopped { .. }) => return,
-            Err(error) => tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry")
+            }
         }
         tokio::time::sleep(wait).await;
         attempt = attempt.saturating_add(1);
@@ -219,7 +221,12 @@ impl ManifestInstaller {
     async fn tell(&self, document: &Value, message: &str) {
         let text = |path: &[&str]| object::str_at(document, path).unwrap_or_default().to_owned();
         let (kind, name) = (text(&["kind"]), text(&["metadata", "name"]));
-        tracing::error!(kind, name, message, "cannot create an object from the machine config's manifests");
+        tracing::error!(
+            kind,
+            name,
+            message,
+            "cannot create an object from the machine config's manifests"
+        );
         let resource = GroupResource::named(group_version(document).0, &kind.to_lowercase());
         let notice = EventRecord {
             regarding: Regarding {

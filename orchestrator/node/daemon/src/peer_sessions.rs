@@ -109,7 +109,9 @@ impl Sessions {
                 served.map_err(|error| error.to_string())
             }
             SessionPurpose::Calls { node } => {
-                let Some(desk) = &self.desk else { return Err("this node is not a voter".to_owned()) };
+                let Some(desk) = &self.desk else {
+                    return Err("this node is not a voter".to_owned());
+                };
                 let address = Some(session.remote.ip().to_canonical());
                 let visitor = AuthenticatedNode { node, key: session.key, address };
                 let served = worker::serve(session.stream, desk, &visitor).await;

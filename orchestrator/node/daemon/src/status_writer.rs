@@ -91,7 +91,9 @@ impl StatusSink for StatusWriter {
                     Ok(()) => return Ok(()),
                 }
             }
-            Err(SinkError::Unavailable("the status update conflicted repeatedly with other changes to the pod".to_owned()))
+            Err(SinkError::Unavailable(
+                "the status update conflicted repeatedly with other changes to the pod".to_owned(),
+            ))
         })
     }
 

@@ -54,7 +54,9 @@ where
     };
     match asked.await.map_err(|error: FrameError| error.to_string())? {
         BlobResponse::Here { bytes } => Ok((bytes, session)),
-        BlobResponse::NotHere => Err("the peer does not have the image or is busy serving other peers".to_owned()),
+        BlobResponse::NotHere => {
+            Err("the peer does not have the image or is busy serving other peers".to_owned())
+        }
     }
 }
 

@@ -73,18 +73,38 @@ pub(super) enum State {
     /// Pulling the image.
     Pulling,
     /// The pull failed. The error is shown until `until`.
-    PullFailed { reason: &'static str, message: String, until: Duration },
+    PullFailed {
+        reason: &'static str,
+        message: String,
+        until: Duration,
+    },
     /// Waiting to pull again.
-    PullBackOff { message: String, retry_at: Duration },
+    PullBackOff {
+        message: String,
+        retry_at: Duration,
+    },
     /// The image is present. Waiting for an earlier container to start.
     Fetched,
     /// Submitted to the runtime, or due to be resubmitted after a node process restart.
-    Starting { attempt: u32, created: bool, issued: bool },
+    Starting {
+        attempt: u32,
+        created: bool,
+        issued: bool,
+    },
     /// The runtime could not create the container. Retried at `retry_at`.
-    Refused { reason: &'static str, message: String, retry_at: Duration },
+    Refused {
+        reason: &'static str,
+        message: String,
+        retry_at: Duration,
+    },
     /// Running, with the postStart hook in progress.
-    PostStart { run: RunningInstance },
-    Running { run: RunningInstance, probes: Probes },
+    PostStart {
+        run: RunningInstance,
+    },
+    Running {
+        run: RunningInstance,
+        probes: Probes,
+    },
     /// Being stopped. The grace period ends at `deadline`.
     Stopping {
         run: RunningInstance,
@@ -94,7 +114,11 @@ pub(super) enum State {
         ready: bool,
     },
     /// Exited, and waiting for the restart backoff.
-    CrashLoop { failed_at: Duration, until: Duration, delay: Duration },
+    CrashLoop {
+        failed_at: Duration,
+        until: Duration,
+        delay: Duration,
+    },
     /// Terminated, and will not restart.
     Done,
 }

@@ -237,10 +237,7 @@ pub enum PodEvent {
         message: String,
     },
     /// An instance exited.
-    InstanceExited {
-        instance: Instance,
-        exit: Exit,
-    },
+    InstanceExited { instance: Instance, exit: Exit },
     /// Answers [`PodCommand::RunHook`].
     HookFinished {
         instance: Instance,
@@ -249,11 +246,7 @@ pub enum PodEvent {
         result: Result<(), String>,
     },
     /// Answers [`PodCommand::RunProbe`].
-    ProbeFinished {
-        instance: Instance,
-        probe: ProbeKind,
-        outcome: ProbeOutcome,
-    },
+    ProbeFinished { instance: Instance, probe: ProbeKind, outcome: ProbeOutcome },
     /// Answers [`PodCommand::WithdrawEndpoint`].
     EndpointWithdrawn,
     /// Answers [`PodCommand::StopSandbox`].
@@ -313,15 +306,9 @@ pub enum PodCommand {
     /// Apply the resources of [the pod](super::PodLifecycle::pod) to the sandbox and these instances: [`PodEvent::Resized`].
     Resize(Vec<Instance>),
     /// Run the hook: [`PodEvent::HookFinished`].
-    RunHook {
-        instance: Instance,
-        hook: Hook,
-    },
+    RunHook { instance: Instance, hook: Hook },
     /// Run the probe once: [`PodEvent::ProbeFinished`].
-    RunProbe {
-        instance: Instance,
-        probe: ProbeKind,
-    },
+    RunProbe { instance: Instance, probe: ProbeKind },
     /// Signal the instance's first process. The exit arrives as [`PodEvent::InstanceExited`].
     StopInstance {
         instance: Instance,

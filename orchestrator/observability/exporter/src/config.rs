@@ -57,7 +57,8 @@ impl Receiver {
         let labels: Vec<&str> = host.split('.').collect();
         let address = match labels[..] {
             [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
-                let none = || format!("namespace {namespace} has no Service {name} with a cluster IP");
+                let none =
+                    || format!("namespace {namespace} has no Service {name} with a cluster IP");
                 Some(shipper.cluster.service(namespace, name).ok_or_else(none)?)
             }
             _ => None,

@@ -77,11 +77,20 @@ impl Exporter {
         let StatsByReceiver(tallies) = &self.tallies;
         page.counter("podium_export_sent_total", "Log lines or spans accepted by the receiver.");
         tallies.each(|labels, tally| page.count(labels, tally.sent));
-        page.counter("podium_export_refused_total", "Log lines or spans permanently rejected by the receiver.");
+        page.counter(
+            "podium_export_refused_total",
+            "Log lines or spans permanently rejected by the receiver.",
+        );
         tallies.each(|labels, tally| page.count(labels, tally.refused));
-        page.counter("podium_export_failures_total", "Export attempts that failed and were retried.");
+        page.counter(
+            "podium_export_failures_total",
+            "Export attempts that failed and were retried.",
+        );
         tallies.each(|labels, tally| page.count(labels, tally.failures));
-        page.counter("podium_export_dropped_spans_total", "Spans dropped because the export queue was full.");
+        page.counter(
+            "podium_export_dropped_spans_total",
+            "Spans dropped because the export queue was full.",
+        );
         page.count(&[], self.spans.dropped());
     }
 
@@ -157,7 +166,12 @@ impl Exporter {
             match (&sent, was_troubled) {
                 (Ok(()), true) => tracing::info!(receiver, signal, "telemetry export recovered"),
                 (Err(Failure::Final(why)), false) => {
-                    tracing::warn!(receiver, signal, why, "telemetry batch rejected by the receiver");
+                    tracing::warn!(
+                        receiver,
+                        signal,
+                        why,
+                        "telemetry batch rejected by the receiver"
+                    );
                 }
                 (Err(Failure::Passing(why)), false) => {
                     tracing::warn!(receiver, signal, why, "telemetry export failed; retrying");

@@ -152,7 +152,10 @@ impl CrashLogReplicator {
             };
             match told.await {
                 Ok(why) => {
-                    return tracing::info!(keeper, "peer refused to store this machine's crash log: {why}");
+                    return tracing::info!(
+                        keeper,
+                        "peer refused to store this machine's crash log: {why}"
+                    );
                 }
                 Err(error) => tracing::debug!(keeper, error, "cannot send the crash log to peer"),
             }

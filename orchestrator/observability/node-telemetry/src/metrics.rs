@@ -104,7 +104,10 @@ fn names(page: &mut Exposition, dns: &DnsStats) {
         };
         page.count(&[("plugin", plugin), ("rcode", outcome.as_str()), ("zone", ".")], *count);
     }
-    page.counter("coredns_cache_hits_total", "Queries for external names that were answered from the cache.");
+    page.counter(
+        "coredns_cache_hits_total",
+        "Queries for external names that were answered from the cache.",
+    );
     page.count(&[], from(Source::Cache));
     page.counter("coredns_cache_misses_total", "Queries for external names that missed the cache.");
     page.count(&[], from(Source::Upstream));
@@ -114,7 +117,10 @@ fn names(page: &mut Exposition, dns: &DnsStats) {
     for (to, upstream) in &upstreams {
         page.count(&[("to", to)], upstream.asked);
     }
-    page.counter("podium_dns_unanswered_total", "Forwarded queries that the upstream DNS server did not answer.");
+    page.counter(
+        "podium_dns_unanswered_total",
+        "Forwarded queries that the upstream DNS server did not answer.",
+    );
     for (to, upstream) in &upstreams {
         page.count(&[("to", to)], upstream.unanswered);
     }

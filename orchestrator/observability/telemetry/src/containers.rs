@@ -106,7 +106,10 @@ fn network(page: &mut Exposition, groups: &[Cgroup]) {
     }
     for (way, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(OF_LINKS) {
-            page.counter(&format!("container_network_{way}_{what}_total"), "Pod network interface statistic.");
+            page.counter(
+                &format!("container_network_{way}_{what}_total"),
+                "Pod network interface statistic.",
+            );
             for (group, link, columns) in &all {
                 let labels = [
                     ("container", "POD"),

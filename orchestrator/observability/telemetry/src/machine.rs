@@ -24,7 +24,12 @@ const COUNTERS: [ScalarMetric; 6] = [
     ("stat", "intr", "node_intr_total", "Interrupts."),
     ("stat", "processes", "node_forks_total", "Processes and threads created."),
     ("vmstat", "pgfault", "node_vmstat_pgfault", "Page faults."),
-    ("vmstat", "pgmajfault", "node_vmstat_pgmajfault", "Major page faults, which required disk I/O."),
+    (
+        "vmstat",
+        "pgmajfault",
+        "node_vmstat_pgmajfault",
+        "Major page faults, which required disk I/O.",
+    ),
     ("vmstat", "oom_kill", "node_vmstat_oom_kill", "Processes killed by the OOM killer."),
 ];
 const GAUGES: [ScalarMetric; 6] = [
@@ -32,8 +37,18 @@ const GAUGES: [ScalarMetric; 6] = [
     ("stat", "procs_running", "node_procs_running", "Runnable tasks."),
     ("stat", "procs_blocked", "node_procs_blocked", "Tasks blocked on I/O."),
     ("sys/fs/file-nr", "", "node_filefd_allocated", "Open files."),
-    ("sys/net/netfilter/nf_conntrack_count", "", "node_nf_conntrack_entries", "Connection tracking entries."),
-    ("sys/net/netfilter/nf_conntrack_max", "", "node_nf_conntrack_entries_limit", "Maximum size of the connection tracking table."),
+    (
+        "sys/net/netfilter/nf_conntrack_count",
+        "",
+        "node_nf_conntrack_entries",
+        "Connection tracking entries.",
+    ),
+    (
+        "sys/net/netfilter/nf_conntrack_max",
+        "",
+        "node_nf_conntrack_entries_limit",
+        "Maximum size of the connection tracking table.",
+    ),
 ];
 
 /// Writes `node_*` from the procfs mounted at `proc`. `now` is the time since the Unix epoch.
@@ -86,7 +101,8 @@ fn identity(page: &mut Exposition, now: Duration) {
     let names = ["machine", "nodename", "release", "sysname", "version"];
     let labels: Vec<_> = names.into_iter().zip(parts).collect();
     page.gauge("node_uname_info", "System information from uname.").count(&labels, 1);
-    page.gauge("node_time_seconds", "System time in seconds since the Unix epoch.").value(&[], now.as_secs_f64());
+    page.gauge("node_time_seconds", "System time in seconds since the Unix epoch.")
+        .value(&[], now.as_secs_f64());
 }
 
 fn processors(page: &mut Exposition, stat: &str) {
@@ -104,7 +120,8 @@ fn memory(page: &mut Exposition, meminfo: &str) {
         let Some(number) = numbers(rest).next() else { continue };
         let (unit, factor) = if rest.ends_with("kB") { ("_bytes", 1024.0) } else { ("", 1.0) };
         let metric = format!("node_memory_{}{unit}", name.replace('(', "_").replace(')', ""));
-        page.gauge(&metric, &format!("Memory information field {name}.")).value(&[], number * factor);
+        page.gauge(&metric, &format!("Memory information field {name}."))
+            .value(&[], number * factor);
     }
 }
 
@@ -113,7 +130,11 @@ fn pressure(page: &mut Exposition, resource: &str, text: &str) {
         let line = text.lines().find(|line| line.starts_with(who));
         if let Some(micros) = line.and_then(|it| numbers(it.split_once("total=")?.1).next()) {
             let name = format!("node_pressure_{resource}_{how}_seconds_total");
-            page.counter(&name, "Seconds that tasks waited for the resource (pressure stall information).").value(&[], micros / 1e6);
+            page.counter(
+                &name,
+                "Seconds that tasks waited for the resource (pressure stall information).",
+            )
+            .value(&[], micros / 1e6);
         }
     }
 }

@@ -21,14 +21,19 @@ pub fn write(page: &mut Exposition) {
     page.value(&[], (field(14) + field(15)) / ticks);
     page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.");
     page.value(&[], field(24) * page_size() as f64);
-    page.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.").value(&[], field(23));
+    page.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.")
+        .value(&[], field(23));
     page.gauge("process_threads", "Number of threads.").value(&[], field(20));
     if let Some(booted) = named(&read_to_string("/proc/stat").unwrap_or_default(), "btime") {
-        page.gauge("process_start_time_seconds", "Process start time in seconds since the Unix epoch.");
+        page.gauge(
+            "process_start_time_seconds",
+            "Process start time in seconds since the Unix epoch.",
+        );
         page.value(&[], booted + field(22) / ticks);
     }
     if let Ok(open) = read_dir("/proc/self/fd") {
-        page.gauge("process_open_fds", "Number of open file descriptors.").count(&[], open.count() as u64);
+        page.gauge("process_open_fds", "Number of open file descriptors.")
+            .count(&[], open.count() as u64);
     }
     if let Some(most) = getrlimit(Resource::Nofile).current {
         page.gauge("process_max_fds", "Maximum number of open file descriptors.").count(&[], most);

@@ -198,7 +198,9 @@ impl AllotmentReconciler {
         let measured = spawn_blocking(move || disks.room()).await?;
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
         let stored = self.state.local().get(&key.storage_key()).cloned();
-        let machine: Machine = serde_json::from_slice(&stored.context("this node's Machine does not exist yet")?.value)?;
+        let machine: Machine = serde_json::from_slice(
+            &stored.context("this node's Machine does not exist yet")?.value,
+        )?;
         let said = machine.status.unwrap_or_default().room;
         let room = capacity::to_say(&said, measured);
         if room != said {

@@ -146,11 +146,16 @@ fn is_overdue(state: &View, pod: &PodRef, now: Timestamp) -> bool {
 fn resolve(state: &View, server: &str) -> Result<IpAddr, String> {
     let mut host = server.trim_matches(['[', ']']).to_owned();
     if let Some(key) = service_named(server) {
-        let service = stored(state, &key).ok_or_else(|| format!("cannot resolve NFS server: there is no Service {server}"))?;
+        let service = stored(state, &key)
+            .ok_or_else(|| format!("cannot resolve NFS server: there is no Service {server}"))?;
         let field = |name| object::str_at(&service, &["spec", name]);
         // Headless Services are rejected, because a pod IP may change while the volume is mounted.
         let lasting = field("externalName").or(field("clusterIP")).filter(|it| *it != "None");
-        host = lasting.ok_or_else(|| format!("cannot resolve NFS server: Service {server} has no cluster IP"))?.to_owned();
+        host = lasting
+            .ok_or_else(|| {
+                format!("cannot resolve NFS server: Service {server} has no cluster IP")
+            })?
+            .to_owned();
     }
     let unknown = |why: String| format!("cannot resolve NFS server {host}: {why}");
     let found = (host.as_str(), 0).to_socket_addrs().map_err(|it| unknown(it.to_string()))?.next();

@@ -21,7 +21,9 @@ const FIGURES: [VolumeMetric; 6] = [
     ("kubelet_volume_stats_available_bytes", "Available bytes in the volume.", |it| {
         it.bytes.available
     }),
-    ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", |it| it.inodes.total),
+    ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", |it| {
+        it.inodes.total
+    }),
     ("kubelet_volume_stats_inodes_used", "Used inodes in the volume.", |it| it.inodes.used),
     ("kubelet_volume_stats_inodes_free", "Free inodes in the volume.", |it| it.inodes.available),
 ];

@@ -107,7 +107,9 @@ impl ReplicatedDriver {
             &volume.place.handle,
             TaskMessage::Wish(wish, MountWaiter { block, options, answer }),
         );
-        answered.recv().map_err(|_| DriverError("the volume's reconciler dropped the request".to_owned()))?
+        answered
+            .recv()
+            .map_err(|_| DriverError("the volume's reconciler dropped the request".to_owned()))?
     }
 }
 

@@ -263,7 +263,9 @@ impl fmt::Display for DiskOperation {
             Self::Fence => out.write_str("fence the replica"),
             Self::CopyOut { name, .. } => write!(out, "take the snapshot {name}"),
             Self::Open { .. } => out.write_str("open"),
-            Self::Join { leg, whole: true, .. } => write!(out, "add replica {leg} with a full resync"),
+            Self::Join { leg, whole: true, .. } => {
+                write!(out, "add replica {leg} with a full resync")
+            }
             Self::Join { leg, whole: false, .. } => write!(out, "add replica {leg}"),
             Self::Seed(leg) => write!(out, "seed replica {leg}"),
             Self::SetWidth(width) => write!(out, "set the number of RAID slots to {width}"),

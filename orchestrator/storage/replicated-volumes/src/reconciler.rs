@@ -233,10 +233,14 @@ impl VolumeReconciler {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
         let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
         match own {
-            _ if self.session.retreat.is_some() => "the volume is still being fenced from its previous pods",
+            _ if self.session.retreat.is_some() => {
+                "the volume is still being fenced from its previous pods"
+            }
             _ if !self.file.trouble.is_empty() => &self.file.trouble,
             Some((volume, _)) if volume.in_sync().next().is_none() => "no replica is in sync",
-            Some((volume, me)) if !volume.is_in_sync(me) => "this node's replica is not in sync yet",
+            Some((volume, me)) if !volume.is_in_sync(me) => {
+                "this node's replica is not in sync yet"
+            }
             Some((volume, _))
                 if self.store.pending.is_none() && self.session.mount.is_waiting() =>
             {
@@ -500,7 +504,8 @@ impl ReconcilePass<'_> {
         let is_later = status.epoch > *since.get_or_insert(status.epoch);
         let is_writer = status.writer == Some(self.me.id);
         if is_later && status.serving && !is_writer {
-            self.keeper.settle(Err("another node has taken over the volume since the request".to_owned()));
+            self.keeper
+                .settle(Err("another node has taken over the volume since the request".to_owned()));
         } else if !self.volume.spec.is_member(self.me.id) && !is_writer {
             self.keeper.settle(Err("this node's replica is being erased".to_owned()));
         }

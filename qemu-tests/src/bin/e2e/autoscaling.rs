@@ -43,7 +43,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         write!(text, "\n{told}\n")?;
         rig.kubectl.run(&["delete", "hpa,deployments", "--all", "--cascade=foreground"])?;
     }
-    docs::fill(&project().join("docs/concepts/autoscaling.md"), "measured", &text)
+    docs::fill(&project().join("docs/reference/benchmarks.md"), "autoscaling", &text)
 }
 
 fn deploy(

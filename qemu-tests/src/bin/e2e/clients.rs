@@ -80,7 +80,8 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
             let layout = rig.cluster.layout();
             let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
             let place = TestEnv { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
-            let page = arguments.page.unwrap_or_else(|| project().join("docs/reference/clients.md"));
+            let page =
+                arguments.page.unwrap_or_else(|| project().join("docs/reference/clients.md"));
             (all(&place)?, Some(page))
         }
     };

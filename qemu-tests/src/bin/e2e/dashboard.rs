@@ -17,16 +17,6 @@ use serde_json::Value;
 /// A Puppeteer package without a bundled browser that runs on Debian's Node.js.
 const PUPPETEER: &str = "puppeteer-core@24.43.1";
 
-/// Markdown for the screenshot that the script writes to `docs/`.
-const PICTURE: &str = "![The overview, with a dead machine and a wrong image](page-trouble.png)";
-const PICTURES: &str = r#"![The overview at rest](page-overview.png)
-
-![A rollout](page-rollout.png)
-
-![A log](page-log.png)
-
-<img src="page-phone.png" alt="The overview on a phone" width="300">"#;
-
 /// Script that prints the CPU ticks (10 ms) of `node` over 30 s, then its non-file memory in KiB.
 const COST: &str = r#"
 ticks() { for p in $(pidof node); do cat /proc/$p/stat; done | awk '{sum += $14 + $15} END {print sum}'; }
@@ -44,9 +34,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         rig.kubectl.run(&["-n", namespace, "wait", "--for=condition=Ready", pod, POD_LIMIT])?;
     }
     let figures = visit(&mut rig, &script).with_context(|| rig.cluster.consoles())?;
-    let docs = project().join("docs/concepts/dashboard.md");
-    let parts = [("picture", PICTURE), ("pictures", PICTURES), ("measured", figures.trim_end())];
-    parts.iter().try_for_each(|(mark, text)| docs::fill(&docs, mark, &format!("\n{text}\n\n")))
+    docs::fill(&project().join("docs/reference/benchmarks.md"), "dashboard", &figures)
 }
 
 /// Copies the script next to its library, because Node.js resolves imports relative to the module.
@@ -69,7 +57,7 @@ fn script(cache: &Path) -> anyhow::Result<PathBuf> {
 /// Runs the script, serves its requests, and returns its measurements.
 fn visit(rig: &mut Rig, script: &Path) -> anyhow::Result<String> {
     let mut node = Command::new("node");
-    node.arg(script).arg(rig.cluster.api_address(0).to_string()).arg(project().join("docs"));
+    node.arg(script).arg(rig.cluster.api_address(0).to_string()).arg(project().join("docs/images"));
     node.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = Child::spawn(node)?;
     let (said, mut answers) = child.take_stdout().zip(child.take_stdin()).context("its pipes")?;

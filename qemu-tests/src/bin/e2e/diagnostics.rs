@@ -72,7 +72,11 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
     note("after", is_calm(&mut stage));
     if arguments.cases.is_empty() {
-        docs::fill(&project().join("docs/reference/troubleshooting.md"), "troubles", &format!("{table}\n"))?;
+        docs::fill(
+            &project().join("docs/reference/troubleshooting.md"),
+            "troubles",
+            &format!("{table}\n"),
+        )?;
     }
     failed.dedup();
     let consoles = stage.rig.cluster.layout().cluster();

@@ -64,7 +64,7 @@ impl IoHold {
     /// Creates the hold over the first `bytes` of a device.
     pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
         let device =
-            self.with("make", |mapper| mapper.create(&self.0, &leading(behind, bytes)?))?;
+            self.with("create", |mapper| mapper.create(&self.0, &leading(behind, bytes)?))?;
         Ok(HoldStatus { device, passage: HoldState::Open(behind), bytes })
     }
 

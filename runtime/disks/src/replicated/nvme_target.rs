@@ -93,7 +93,7 @@ fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
     let unused = (1..=u16::MAX).map(|it| it.to_string()).find(|it| !present.contains(it));
     let port =
         ports.join(unused.ok_or(io::ErrorKind::QuotaExceeded).map_err(failed("add to", &ports))?);
-    fs::create_dir(&port).map_err(failed("make", &port))?;
+    fs::create_dir(&port).map_err(failed("create", &port))?;
     // The address is written last, because it marks the port as complete.
     let number = PORT.to_string();
     let settings =

@@ -23,7 +23,7 @@ pub(super) struct RuntimeState(pub(super) PathBuf);
 impl RuntimeState {
     pub(super) fn begin(&self, block: bool) -> Result<(), DiskError> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        made.map_err(failed("make", &self.0))?;
+        made.map_err(failed("create", &self.0))?;
         if block { self.put(BLOCK, "") } else { Ok(()) }
     }
 

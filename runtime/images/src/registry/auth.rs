@@ -9,7 +9,11 @@ use crate::config::Credential;
 pub(super) enum Challenge {
     Basic,
     /// A token must be fetched from `realm`.
-    Bearer { realm: String, service: Option<String>, scope: Option<String> },
+    Bearer {
+        realm: String,
+        service: Option<String>,
+        scope: Option<String>,
+    },
 }
 
 impl Challenge {

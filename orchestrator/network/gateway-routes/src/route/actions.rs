@@ -52,7 +52,10 @@ impl Reader<'_, '_> {
     fn backend(&mut self, reference: &Value) -> Option<Backend> {
         let namespace = object::namespace(self.route);
         let found = match target(reference, "Service", namespace) {
-            None => Err(("InvalidKind", format!("backend kind {} is not supported", text(reference, "kind")))),
+            None => Err((
+                "InvalidKind",
+                format!("backend kind {} is not supported", text(reference, "kind")),
+            )),
             Some(key) if self.draft.charter.allows(self.kind, namespace, &key) => {
                 self.draft.backend(&key, &reference["port"])
             }
@@ -141,7 +144,8 @@ fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
         let path = text(&said["path"], field);
         let is_path = path.starts_with('/') && !path.contains(['?', '#']);
         let fits = path.is_empty() || is_path && path.parse::<http::uri::PathAndQuery>().is_ok();
-        fits.then(|| path.to_owned()).ok_or(unsupported("filters", format!("{path:?} is not a valid path")))
+        fits.then(|| path.to_owned())
+            .ok_or(unsupported("filters", format!("{path:?} is not a valid path")))
     };
     let is_prefix = |it: &Value| matches!(text(&it["path"], "type"), "" | "PathPrefix");
     let path = match text(&said["path"], "type") {

@@ -84,8 +84,9 @@ impl Match<'_> {
         for said in all {
             let (mut name, value) = (text(said, "name").to_owned(), text(said, "value"));
             if are_headers {
-                let valid =
-                    name.parse::<HeaderName>().map_err(|_| format!("{name:?} is not a valid header name"))?;
+                let valid = name
+                    .parse::<HeaderName>()
+                    .map_err(|_| format!("{name:?} is not a valid header name"))?;
                 name = valid.to_string();
             }
             if names.insert(name.clone()) {
@@ -104,7 +105,9 @@ impl Match<'_> {
             return Err(format!("a regular expression may have at most {PATTERN_BYTES_MAX} bytes"));
         }
         *self.left = self.left.checked_sub(weight(pattern)).ok_or_else(|| {
-            format!("the routes of a namespace may have at most {EXPRESSIONS_MAX} regular expressions")
+            format!(
+                "the routes of a namespace may have at most {EXPRESSIONS_MAX} regular expressions"
+            )
         })?;
         let pattern = podium_types::re2::translate(pattern)?;
         expression(&pattern)?;

@@ -54,8 +54,9 @@ impl<N> PolicyPodNetwork<N> {
             return Ok(());
         }
         let why = self.standing.borrow().get(&link).cloned().and_then(Result::err);
-        let why =
-            why.unwrap_or_else(|| "the node has not synced the cluster's NetworkPolicies yet".to_owned());
+        let why = why.unwrap_or_else(|| {
+            "the node has not synced the cluster's NetworkPolicies yet".to_owned()
+        });
         Err(NetworkError(format!("the node firewall is blocking the pod: {why}")))
     }
 }

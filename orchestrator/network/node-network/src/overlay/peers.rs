@@ -158,7 +158,9 @@ impl Peers {
             addresses.retain(|it| !is_of_pods(*it) && hosts.insert(*it));
             let roams = node.behind_nat;
             if roams && !self.roaming {
-                table.ignored.push(format!("node {name}: a node behind NAT requires the WireGuard overlay"));
+                table
+                    .ignored
+                    .push(format!("node {name}: a node behind NAT requires the WireGuard overlay"));
             }
             table.detours.extend(detour(machine, part).filter(|_| roams));
             let peer = OverlayPeer { public_key, endpoint, addresses, pods, roams };
@@ -411,7 +413,9 @@ mod tests {
             peers.add("n3", 3, "10.244.2.0/24");
             let table = peers.seen();
             assert_eq!(table.peers.keys().collect::<Vec<_>>(), ["n3"], "{range}");
-            let said = format!("node n2: pod CIDR {range} overlaps another node's or is not a subnet of the pod network");
+            let said = format!(
+                "node n2: pod CIDR {range} overlaps another node's or is not a subnet of the pod network"
+            );
             assert_eq!(table.ignored, [said]);
         }
     }

@@ -50,7 +50,11 @@ impl MountOptions {
             }
         }
         let data = CString::new(rest.join(","));
-        Ok(Self { flags, data: data.map_err(|_| DriverError("mountOptions must not contain a NUL byte".into()))? })
+        Ok(Self {
+            flags,
+            data: data
+                .map_err(|_| DriverError("mountOptions must not contain a NUL byte".into()))?,
+        })
     }
 }
 
@@ -76,7 +80,7 @@ pub fn bind_mount(from: &Path, to: &Path, read_only: bool) -> Result<(), DriverE
         };
         match made {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(DriverError::of("make", to))?,
+            made => made.map_err(DriverError::of("create", to))?,
         }
         mount_bind(from, to).map_err(DriverError::of("mount the volume on", to))?;
     }

@@ -156,9 +156,7 @@ pub struct UsageAmounts {
 /// A failed driver call. The call is retried, and the message appears in the pod's Events and status.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0}")]
-pub struct DriverError(
-    pub String,
-);
+pub struct DriverError(pub String);
 
 impl DriverError {
     /// Returns a `map_err` adapter for an I/O error from `action` on `path`.

@@ -33,7 +33,9 @@ pub(super) fn give(volume: &Path, group: u32, trusts_root: bool) -> Result<(), D
         change(&top, group)
     });
     given.map_err(|error| match error {
-        Errno::MFILE => DriverError(format!("fsGroup: directories are nested deeper than {DEPTH_MAX}")),
+        Errno::MFILE => {
+            DriverError(format!("fsGroup: directories are nested deeper than {DEPTH_MAX}"))
+        }
         error => DriverError::of("apply fsGroup to", volume)(error),
     })
 }

@@ -58,7 +58,12 @@ impl VolumeReconciler {
             };
             let outcome = self.carry_out(&step).await;
             if let Err(obstacle) = &outcome {
-                tracing::info!(volume = self.id.handle, ?step, ?obstacle, "volume operation is blocked; will retry");
+                tracing::info!(
+                    volume = self.id.handle,
+                    ?step,
+                    ?obstacle,
+                    "volume operation is blocked; will retry"
+                );
             }
             if step == Step::Close && outcome.is_ok() && self.retire() {
                 return;

@@ -142,7 +142,7 @@ fn file_name(id: &VolumeId) -> String {
 }
 
 fn write(folder: &Path, name: &str, value: &impl Serialize) -> Result<(), DriverError> {
-    fs::create_dir_all(folder).map_err(DriverError::of("make", folder))?;
+    fs::create_dir_all(folder).map_err(DriverError::of("create", folder))?;
     record::write(&folder.join(name), value).map_err(|error| DriverError(describe(&error)))
 }
 

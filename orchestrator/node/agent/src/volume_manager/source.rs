@@ -240,8 +240,9 @@ impl Source {
             modes => modes.iter().any(|it| it == mode),
         };
         let driver = &self.id.driver;
-        let why =
-            || format!("the CSIDriver {driver} does not list \"{mode}\" in its volumeLifecycleModes");
+        let why = || {
+            format!("the CSIDriver {driver} does not list \"{mode}\" in its volumeLifecycleModes")
+        };
         served.then_some(()).ok_or_else(why)
     }
 

@@ -169,8 +169,9 @@ fn entry(driver: &str, info: &NodeInfo) -> Value {
 fn mark(node: &mut Value, driver: &str, info: Option<&NodeInfo>) -> Result<(), StorageError> {
     for (label, value) in info.iter().flat_map(|info| &info.topology) {
         if let Some(other) = object::label(node, label).filter(|it| it != value) {
-            let why =
-                format!("topology label {label} is {other:?} on the node, but the driver reports {value:?}");
+            let why = format!(
+                "topology label {label} is {other:?} on the node, but the driver reports {value:?}"
+            );
             return Err(StorageError::Refused(why));
         }
         child_mut(object::metadata_mut(node), "labels").insert(label.clone(), json!(value));

@@ -84,13 +84,13 @@ pub(crate) fn present(volume: &Path, path: &str) -> Option<String> {
 }
 
 fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeError> {
-    fs::create_dir_all(folder).map_err(failed("make", folder))?;
+    fs::create_dir_all(folder).map_err(failed("create", folder))?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))
         .map_err(failed("open", folder))?;
     for (path, file) in files {
         let path = folder.join(path);
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(failed("make", parent))?;
+            fs::create_dir_all(parent).map_err(failed("create", parent))?;
         }
         let mut options = fs::OpenOptions::new();
         let mut out = options
@@ -98,7 +98,7 @@ fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeEr
             .create_new(true)
             .mode(0o600)
             .open(&path)
-            .map_err(failed("make", &path))?;
+            .map_err(failed("create", &path))?;
         out.write_all(&file.content).map_err(failed("write", &path))?;
         let mut mode = file.mode & 0o777;
         if let Some(group) = group {

@@ -75,7 +75,9 @@ impl Request<'_> {
 
     /// Returns the volume's source, which is only missing if this driver does not handle the volume.
     pub(super) fn source<T>(source: Option<&T>) -> Result<&T, VolumeError> {
-        source.ok_or_else(|| VolumeError::Invalid("the volume type does not match its driver".to_owned()))
+        source.ok_or_else(|| {
+            VolumeError::Invalid("the volume type does not match its driver".to_owned())
+        })
     }
 }
 

@@ -66,7 +66,7 @@ fn make_folder(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
     }
     // Prepare under a temporary name and rename. Volume names contain no dots, so the name cannot collide.
     let new = path.with_extension("new");
-    fs::create_dir_all(&new).map_err(failed("make", &new))?;
+    fs::create_dir_all(&new).map_err(failed("create", &new))?;
     if let Some(group) = group {
         std::os::unix::fs::chown(&new, None, Some(group))
             .map_err(failed("change the group of", &new))?;

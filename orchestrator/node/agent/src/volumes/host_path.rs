@@ -57,7 +57,7 @@ fn make(path: &Path, kind: &str) -> Result<(), VolumeError> {
     match made {
         // The file type is checked next.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.map_err(failed("make", path)),
+        made => made.map_err(failed("create", path)),
     }
 }
 

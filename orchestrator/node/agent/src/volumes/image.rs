@@ -55,7 +55,9 @@ impl Driver for ImageDriver {
         local: &mut LocalVolume<'_>,
     ) -> Result<PublishedVolume, VolumeError> {
         let Some(PinnedImage { id, layers }) = PinnedImage::read(local.folders, local.name) else {
-            return Err(VolumeError::Missing("the volume's image is not present on the node".to_owned()));
+            return Err(VolumeError::Missing(
+                "the volume's image is not present on the node".to_owned(),
+            ));
         };
         if layers.is_empty() {
             return Err(VolumeError::Invalid(format!("the image {id} has no layers")));

@@ -41,7 +41,7 @@ impl LocalVolume<'_> {
 
     /// Mounts a file system unless it is already mounted, creating the mount point if needed.
     pub(super) fn mount(&mut self, at: &Path, what: &FileSystem<'_>) -> Result<(), VolumeError> {
-        fs::create_dir_all(at).map_err(failed("make", at))?;
+        fs::create_dir_all(at).map_err(failed("create", at))?;
         let path = at.canonicalize().map_err(failed("find", at))?;
         let (file_system, source) = (what.kind.to_owned(), what.source.to_owned());
         let mount = Mount { path, file_system, source };

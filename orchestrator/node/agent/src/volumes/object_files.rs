@@ -71,7 +71,7 @@ pub(super) fn publish(
     folder: PathBuf,
     files: &Files,
 ) -> Result<PublishedVolume, VolumeError> {
-    fs::create_dir_all(&folder).map_err(failed("make", &folder))?;
+    fs::create_dir_all(&folder).map_err(failed("create", &folder))?;
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))
         .map_err(failed("open", &folder))?;
     atomic_writer::write(&folder, files, request.fs_group())?;

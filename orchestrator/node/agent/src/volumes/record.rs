@@ -73,7 +73,9 @@ impl VolumeRecords {
     /// Records a mount before it is created.
     pub(super) fn add_mount(&mut self, volume: &str, mount: &Mount) -> Result<(), VolumeError> {
         let Some(known) = self.volumes.get_mut(volume) else {
-            return Err(VolumeError::Invalid(format!("volume {volume} is missing from the pod's volume record")));
+            return Err(VolumeError::Invalid(format!(
+                "volume {volume} is missing from the pod's volume record"
+            )));
         };
         if known.mounts.contains(mount) {
             return Ok(());
@@ -92,7 +94,7 @@ impl VolumeRecords {
 
     fn write(&self) -> Result<(), VolumeError> {
         let folder = self.file.parent().unwrap_or(Path::new("."));
-        fs::create_dir_all(folder).map_err(failed("make", folder))?;
+        fs::create_dir_all(folder).map_err(failed("create", folder))?;
         let written = record::write(&self.file, &VersionedRecord::V1(self.volumes.clone()));
         written.map_err(|error| match error {
             RecordError::Io { action, path, source } => VolumeError::Io { action, path, source },

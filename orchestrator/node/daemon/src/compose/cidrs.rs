@@ -30,10 +30,8 @@ pub(super) struct Ranges {
 impl Ranges {
     pub(super) fn new(config: &MachineConfig, node_pods: Cidr) -> anyhow::Result<Self> {
         let services = config.cluster.service_cidr.network();
-        let (pods_first, services_first) = (
-            first(node_pods, "the node's pod CIDR")?,
-            first(services, "cluster.serviceCIDR")?,
-        );
+        let (pods_first, services_first) =
+            (first(node_pods, "the node's pod CIDR")?, first(services, "cluster.serviceCIDR")?);
         Ok(Self {
             node_pods,
             cluster_pods: around(config.cluster.pod_cidr, node_pods),

@@ -24,6 +24,10 @@ impl NodeContext {
             overlay: self.overlay.clone(),
             api_port: API_PORT,
         };
-        Ok(PolicyPodNetwork::start(network, attached.context("cannot list pod network interfaces")?, following))
+        Ok(PolicyPodNetwork::start(
+            network,
+            attached.context("cannot list pod network interfaces")?,
+            following,
+        ))
     }
 }

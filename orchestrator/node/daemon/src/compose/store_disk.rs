@@ -97,7 +97,10 @@ impl OtherVoters {
             }
         };
         if timeout(self.patience, told).await.is_err() {
-            tracing::warn!("no other voter could be notified of the disk failure: {}", finding.message);
+            tracing::warn!(
+                "no other voter could be notified of the disk failure: {}",
+                finding.message
+            );
         }
     }
 }

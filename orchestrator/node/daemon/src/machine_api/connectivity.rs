@@ -69,7 +69,8 @@ async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
 
 async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
     let url: reqwest::Url = proxy.url.parse()?;
-    let place = url.host_str().zip(url.port_or_known_default()).context("the proxy URL has no host")?;
+    let place =
+        url.host_str().zip(url.port_or_known_default()).context("the proxy URL has no host")?;
     TcpStream::connect(format!("{}:{}", place.0, place.1)).await?;
     Ok(())
 }

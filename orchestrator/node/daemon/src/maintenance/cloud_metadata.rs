@@ -85,8 +85,9 @@ impl Service {
             AuthMethod::Token => {
                 let asked = client.put(format!("{address}/latest/api/token"));
                 let asked = asked.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
-                let token =
-                    http_client::body(asked, BYTES_MAX).await?.context("the metadata service returned no IMDSv2 token")?;
+                let token = http_client::body(asked, BYTES_MAX)
+                    .await?
+                    .context("the metadata service returned no IMDSv2 token")?;
                 request.header("X-aws-ec2-metadata-token", token)
             }
         };

@@ -150,7 +150,9 @@ pub(crate) async fn machine_archive(
     let ask = StreamRequest::MachineArchive { machine: machine.to_owned(), archive };
     match hand_over(session, ask, body).await? {
         StreamResponse::Loaded(images) => Ok(images),
-        other => other.accepted().and(Err(Status::internal("the machine's response does not list the loaded images"))),
+        other => other
+            .accepted()
+            .and(Err(Status::internal("the machine's response does not list the loaded images"))),
     }
 }
 
@@ -206,9 +208,12 @@ fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
             Ok(ServerFrame::Ended(StreamExit::Failed(reason))) => {
                 Some((Err(std::io::Error::other(reason)), None))
             }
-            Ok(ServerFrame::Ended(StreamExit::Code(_))) => {
-                Some((Err(std::io::Error::other("protocol error: the node sent an exit code on a log stream")), None))
-            }
+            Ok(ServerFrame::Ended(StreamExit::Code(_))) => Some((
+                Err(std::io::Error::other(
+                    "protocol error: the node sent an exit code on a log stream",
+                )),
+                None,
+            )),
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
     });
@@ -298,7 +303,8 @@ async fn asked(
 fn newer(error: FrameError) -> Status {
     Status::service_unavailable(match error {
         FrameError::Closed => {
-            "the machine closed the session; its version of Podium may be too old for this request".to_owned()
+            "the machine closed the session; its version of Podium may be too old for this request"
+                .to_owned()
         }
         error => format!("the machine does not answer: {error}"),
     })

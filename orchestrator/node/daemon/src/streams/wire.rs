@@ -208,7 +208,9 @@ impl From<StreamExit> for ExecExit {
         match end {
             StreamExit::Code(code) => Self::Code(code),
             StreamExit::Failed(message) => Self::Failed(message),
-            StreamExit::Complete => Self::Failed("protocol error: the node ended an exec stream without an exit code".to_owned()),
+            StreamExit::Complete => Self::Failed(
+                "protocol error: the node ended an exec stream without an exit code".to_owned(),
+            ),
         }
     }
 }

@@ -43,7 +43,9 @@ impl PeerLogs {
         machine: &str,
     ) -> Result<(), FrameError> {
         let LogMessage::Boot(boot) = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? else {
-            return Err(io::Error::other("crash log session did not start with a Boot message").into());
+            return Err(
+                io::Error::other("crash log session did not start with a Boot message").into()
+            );
         };
         let (me, of) = (Arc::clone(self), machine.to_owned());
         let mut kept = beside(move || me.begin(&of, boot)).await;

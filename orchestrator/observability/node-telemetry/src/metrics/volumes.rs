@@ -37,13 +37,19 @@ pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
         }
         standings.push(VolumeHealth::of(&volume, |node| ready.get(node) == Some(&true)));
     }
-    page.gauge("podium_replicated_volumes", "Replicated volumes by state: all, some or no replicas in sync.");
+    page.gauge(
+        "podium_replicated_volumes",
+        "Replicated volumes by state: all, some or no replicas in sync.",
+    );
     for (standing, state) in STATES {
         page.count(
             &[("state", state)],
             standings.iter().filter(|it| **it == standing).count() as u64,
         );
     }
-    page.gauge("podium_replicated_behind_bytes", "Known replication lag of all volume replicas, in bytes.");
+    page.gauge(
+        "podium_replicated_behind_bytes",
+        "Known replication lag of all volume replicas, in bytes.",
+    );
     page.count(&[], behind);
 }

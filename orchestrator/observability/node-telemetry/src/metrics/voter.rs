@@ -84,9 +84,15 @@ impl ExtraMetrics for VoterMetrics {
         self.look_for_leader();
         let Counts { attempts, leaders, backlog, .. } = *self.counts();
         let syncs = podium_membership::fsync_latency::histogram();
-        page.counter("etcd_server_leader_changes_seen_total", "Leader changes seen, including the first election.");
+        page.counter(
+            "etcd_server_leader_changes_seen_total",
+            "Leader changes seen, including the first election.",
+        );
         page.count(&[], leaders);
-        page.histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of fsync on the store's write-ahead log.");
+        page.histogram(
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Latency of fsync on the store's write-ahead log.",
+        );
         page.times(&[], &syncs);
         let results = || RESULTS.into_iter().zip(&attempts);
         page.counter("scheduler_schedule_attempts_total", "Attempts to schedule pods, by result.");
@@ -100,9 +106,15 @@ impl ExtraMetrics for VoterMetrics {
             if self.store.standing().leads { backlog } else { Backlog::default() };
         page.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
         page.count(&[], keys as u64);
-        page.gauge("podium_controllers_behind_seconds", "Age of the oldest queued controller work, in seconds.");
+        page.gauge(
+            "podium_controllers_behind_seconds",
+            "Age of the oldest queued controller work, in seconds.",
+        );
         page.count(&[], behind.as_secs());
-        page.counter("podium_controllers_untold_events_total", "Events of type Normal that were dropped.");
+        page.counter(
+            "podium_controllers_untold_events_total",
+            "Events of type Normal that were dropped.",
+        );
         page.count(&[], backlog.untold);
         page.gauge("scheduler_pending_pods", "Unscheduled pods, by queue. Reported by the leader.");
         for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pods) {

@@ -15,7 +15,12 @@ const DISK: [(&str, usize, f64, &str); 8] = [
     ("written_bytes_total", 6, SECTOR_BYTES, "Bytes written."),
     ("write_time_seconds_total", 7, 0.001, "Seconds spent on all writes."),
     ("io_time_seconds_total", 9, 0.001, "Seconds spent doing I/O."),
-    ("io_time_weighted_seconds_total", 10, 0.001, "Seconds spent doing I/O, weighted by the requests in flight."),
+    (
+        "io_time_weighted_seconds_total",
+        10,
+        0.001,
+        "Seconds spent doing I/O, weighted by the requests in flight.",
+    ),
 ];
 
 /// Parses `net/dev` into interfaces and their columns. Bytes, packets, errors and drops start at column 0 for receive and 8 for transmit.
@@ -28,7 +33,10 @@ pub(super) fn network(page: &mut Exposition, text: &str) {
     let links = links(text);
     for (way, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(["bytes", "packets", "errs", "drop"]) {
-            page.counter(&format!("node_network_{way}_{what}_total"), "Network interface statistic.");
+            page.counter(
+                &format!("node_network_{way}_{what}_total"),
+                "Network interface statistic.",
+            );
             for (device, value) in links.iter().filter_map(|it| Some((it.0, it.1.get(column)?))) {
                 page.value(&[("device", device)], *value);
             }

@@ -12,7 +12,11 @@ type MetricFamily = (&'static str, fn(&StatVfs) -> u64, &'static str);
 const FAMILIES: [MetricFamily; 5] = [
     ("size_bytes", |it| it.f_blocks.saturating_mul(it.f_frsize), "Filesystem size in bytes."),
     ("free_bytes", |it| it.f_bfree.saturating_mul(it.f_frsize), "Free space in bytes."),
-    ("avail_bytes", |it| it.f_bavail.saturating_mul(it.f_frsize), "Free space in bytes, excluding reserved blocks."),
+    (
+        "avail_bytes",
+        |it| it.f_bavail.saturating_mul(it.f_frsize),
+        "Free space in bytes, excluding reserved blocks.",
+    ),
     ("files", |it| it.f_files, "Total inodes."),
     ("files_free", |it| it.f_ffree, "Free inodes."),
 ];

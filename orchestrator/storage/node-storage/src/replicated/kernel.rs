@@ -113,8 +113,9 @@ impl Replicator {
 
     fn place(&self, offer: &CopyOffer) -> Result<ReplicaLocation, DriverError> {
         let address = offer.address.parse();
-        let address =
-            address.map_err(|_| DriverError(format!("replica address {:?} is not valid", offer.address)))?;
+        let address = address.map_err(|_| {
+            DriverError(format!("replica address {:?} is not valid", offer.address))
+        })?;
         Ok(ReplicaLocation::Offered {
             address,
             offer: offer.name.clone(),
@@ -141,8 +142,9 @@ fn leg(leg: replicated::RaidMember) -> RaidMember {
 /// Generates a random name for a replica export. The name is the export's only access credential.
 fn secret() -> Result<String, DriverError> {
     let mut random = [0; 16];
-    getrandom::fill(&mut random)
-        .map_err(|error| DriverError(format!("cannot generate a random replica export name: {error}")))?;
+    getrandom::fill(&mut random).map_err(|error| {
+        DriverError(format!("cannot generate a random replica export name: {error}"))
+    })?;
     Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 

@@ -189,7 +189,11 @@ impl Task {
         match error {
             Some(error) => self.complain(format!("cannot {step}: {error}")),
             None => {
-                tracing::info!(volume = &*self.handle, step, "replicated volume operation completed");
+                tracing::info!(
+                    volume = &*self.handle,
+                    step,
+                    "replicated volume operation completed"
+                );
             }
         }
     }

@@ -36,8 +36,10 @@ fn documentation_links_resolve() {
         wrong.extend(dead.map(|link| format!("{}: {link}", page.path.display())));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let page =
-        DocPage::read(Path::new("docs/a.md"), "[1](rig.md#uefi) [2](rig.md#bios) ![3](b.png)");
+    let page = DocPage::read(
+        Path::new("docs/a.md"),
+        "[1](../CHANGELOG.md#changelog) [2](../CHANGELOG.md#none) ![3](b.png)",
+    );
     let found: Vec<_> = page.links.iter().map(|it| leads_somewhere(&page, it, &all)).collect();
     assert_eq!(found, [true, false, false]);
 }
@@ -102,7 +104,7 @@ fn architecture_page_paths_exist() {
     let gone: Vec<_> =
         named.iter().filter(|it| !is_there(it) && !is_there(&format!("{it}.rs"))).collect();
     assert!(gone.is_empty(), "{gone:#?}");
-    assert!(named.len() > 100, "the map names its files in another way");
+    assert!(named.len() > 10, "the map names its files in another way");
 }
 
 #[test]

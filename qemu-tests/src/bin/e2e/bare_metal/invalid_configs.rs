@@ -18,7 +18,11 @@ const SILENT: &str = "did not respond with the new config";
 const BAD: [(&str, &str, &str); 18] = [
     ("a key with a typing error", "netwrok: {dhcp: true}", "machine.netwrok"),
     ("an address that is none", "network: {address: 10.77.0.311/24}", "machine.network.address"),
-    ("no address", "network: {links: [{match: {}}]}", "at least one link needs dhcp: true or addresses"),
+    (
+        "no address",
+        "network: {links: [{match: {}}]}",
+        "at least one link needs dhcp: true or addresses",
+    ),
     (
         "a bond without links",
         "network: {links: [{name: b, bond: {mode: 802.3ad, links: []}, dhcp: true}]}",
@@ -35,7 +39,11 @@ const BAD: [(&str, &str, &str); 18] = [
         "matches no NIC",
     ),
     ("a module that is not there", "modules: [zfs]", "the image has no zfs"),
-    ("a parameter that is not there", "sysctls: {vm.swapiness: 1}", "the kernel has no such parameter"),
+    (
+        "a parameter that is not there",
+        "sysctls: {vm.swapiness: 1}",
+        "the kernel has no such parameter",
+    ),
     ("another name", "hostname: n9", "cannot change on a member"),
     (
         "a value that the kernel refuses",

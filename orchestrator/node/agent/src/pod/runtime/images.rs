@@ -88,7 +88,9 @@ impl PodRuntime {
             images.get(reference, &self.credentials()).await.map_err(|error| error.to_string())?;
         let image = match (source.pull_policy.as_deref(), here) {
             (Some("Never"), None) => {
-                return Err(format!("image {reference} is not present, and its pull policy is Never"));
+                return Err(format!(
+                    "image {reference} is not present, and its pull policy is Never"
+                ));
             }
             (Some("Always"), _) | (_, None) => {
                 let _permit = self.host.pulls.acquire().await.map_err(|error| error.to_string())?;

@@ -64,9 +64,7 @@ fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), String
             && let Err(error) = fs::write(path.join(file), &value)
             && path.join(file).exists()
         {
-            return Err(format!(
-                "cannot write {value:?} to {file} of {owner}: {error}"
-            ));
+            return Err(format!("cannot write {value:?} to {file} of {owner}: {error}"));
         }
     }
     Ok(())

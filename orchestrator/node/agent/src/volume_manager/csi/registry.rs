@@ -148,7 +148,9 @@ async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(
         return Err(DriverError("only version 1 of CSI is supported".to_owned()));
     }
     if claims.built_in(&name).is_some() {
-        return Err(DriverError(format!("the driver name {name} is reserved for a built-in driver")));
+        return Err(DriverError(format!(
+            "the driver name {name} is reserved for a built-in driver"
+        )));
     }
     let endpoint = match endpoint.trim_start_matches("unix://") {
         "" => socket.0.clone(),

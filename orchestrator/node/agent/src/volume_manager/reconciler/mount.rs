@@ -60,7 +60,9 @@ impl VolumeReconciler {
         let volume = asker.volumes.first().unwrap_or(&Value::Null);
         let source = source::find(&asker.pod, volume, &|key| self.get(key))?;
         if source.id != self.id {
-            return Err("the PVC was replaced by one that is bound to a different volume".to_owned().into());
+            return Err("the PVC was replaced by one that is bound to a different volume"
+                .to_owned()
+                .into());
         }
         Ok(source)
     }
@@ -78,7 +80,9 @@ impl VolumeReconciler {
     fn check(&self, source: &Source, rules: &Value, asker: &PodContext) -> Result<(), String> {
         let (record, driver) = (self.record(), &self.id.driver);
         if source.is_inline() && self.is_built_in() {
-            return Err(format!("driver {driver} does not support inline volumes; use a PersistentVolumeClaim"));
+            return Err(format!(
+                "driver {driver} does not support inline volumes; use a PersistentVolumeClaim"
+            ));
         }
         if restore_hold::is_held(&source.volume) {
             return Err(format!("the volume {}", restore_hold::EXPLANATION));
@@ -89,7 +93,9 @@ impl VolumeReconciler {
             return Err("this node does not match the volume's nodeAffinity".to_owned());
         }
         if storage::is_block(&source.volume) != record.block {
-            return Err("the volume is already in use on this node with a different volumeMode".to_owned());
+            return Err(
+                "the volume is already in use on this node with a different volumeMode".to_owned()
+            );
         }
         if source.access() == AccessMode::OnePod
             && record.users.keys().any(|it| *it != asker.pod.uid)
@@ -196,7 +202,9 @@ impl VolumeReconciler {
                 seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
             };
             let token = self.claims.env.tokens.fetch(&asker.pod, &wish).await;
-            let token = token.map_err(|error| format!("cannot fetch a ServiceAccount token for the driver: {error}"))?;
+            let token = token.map_err(|error| {
+                format!("cannot fetch a ServiceAccount token for the driver: {error}")
+            })?;
             let until = jiff::Timestamp::now().checked_add(token.life).unwrap_or_default();
             let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
             tokens.insert(wish.audience, token);
@@ -211,7 +219,8 @@ fn unattached(attachment: &Value) -> BlockReason {
         return BlockReason::AttachFailed(error.to_owned());
     }
     BlockReason::Unattached(match object::name(attachment) {
-        "" => "the volume is not attached to this node; it may still be attached to another node".to_owned(),
+        "" => "the volume is not attached to this node; it may still be attached to another node"
+            .to_owned(),
         name => format!("the driver has not attached the volume yet (VolumeAttachment {name})"),
     })
 }
@@ -231,6 +240,6 @@ fn make(folder: &Path) -> Result<(), DriverError> {
     match fs::create_dir_all(folder) {
         // A stale mount from a crashed driver cannot be inspected. The driver handles it.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.map_err(DriverError::of("make", folder)),
+        made => made.map_err(DriverError::of("create", folder)),
     }
 }
