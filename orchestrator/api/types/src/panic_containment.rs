@@ -3,7 +3,7 @@
 //! Boundaries do nothing until a program calls [`install`] or [`enable`], so tests and the simulator fail on every panic. After
 //! [`install`], a panic outside a boundary aborts the process. A boundary does not extend to the tasks and threads spawned in it.
 //!
-//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See docs/decisions/0004-panic-containment.md.
+//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See docs/internals/decisions/0004-panic-containment.md.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -21,7 +21,7 @@ use crate::ObjectKey;
 pub const PANICKED: &str = "ReconcilePanicked";
 /// The reason of the Event that reports the end of a quarantine.
 pub const RESUMED: &str = "ReconcileResumed";
-/// The message of that Event.
+/// The message of the Event that reports the end of a quarantine.
 pub const RESUMED_MESSAGE: &str = "Reconciliation has resumed";
 /// The names of both Events start with this, so that they can be listed without reading all Events.
 pub const EVENT_PREFIX: &str = "quarantine.";
