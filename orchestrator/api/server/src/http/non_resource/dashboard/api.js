@@ -35,7 +35,7 @@ export async function ask(path, { signal, accept = 'application/json', body } = 
   if (answer.ok) return answer;
   const status = await answer.json().catch(() => ({}));
   if (answer.status === 401 && token === session.token) session.ended();
-  throw Object.assign(new Error(status.message ?? `status ${answer.status}`), { code: answer.status });
+  throw Object.assign(new Error(status.message ?? `HTTP status ${answer.status}`), { code: answer.status });
 }
 
 // The lines of an answer that goes on, as many at a time as have come. Longer ones than `most` are cut in pieces.

@@ -12,13 +12,13 @@ function why(kind, namespace, name) {
 
 function history(kind, namespace, name) {
   const source = kinds.events(namespace, [kind, name]);
-  return section('Events', lack(source, source.items, 'Nothing has happened to it lately.') ?? eventTable(source.items, false, 10));
+  return section('Events', lack(source, source.items, 'No recent events.') ?? eventTable(source.items, false, 10));
 }
 
 export function machine(namespace, name) {
   const [source, pods] = [kinds.machines(), kinds.pods(namespace)];
   const it = source.items.find((it) => it.name === name);
-  if (!it) return [title(name), lack(source, [], 'There is no such machine.')];
+  if (!it) return [title(name), lack(source, [], 'Machine not found.')];
   const own = pods.items.filter((pod) => pod.node === name);
   return [
     title(name, state(it)),
@@ -26,16 +26,16 @@ export function machine(namespace, name) {
     h('div.card', facts({
       Role: it.role, Address: it.address, Version: it.version, Kernel: it.kernel, Booted: it.booted && `${age(it.booted)} ago`, Taints: it.taints?.join(', '),
     }), it.ills?.map((ill) => h('p', state({ tone: 'warning', state: ill }))), meters(it, kinds.usage().get(name))),
-    section(namespace ? `Pods in ${namespace}` : 'Pods', lack(pods, own, 'None runs here.') ?? podTable(own, namespace, name)),
+    section(namespace ? `Pods in ${namespace}` : 'Pods', lack(pods, own, 'No pods on this machine.') ?? podTable(own, namespace, name)),
     history('Node', '', name),
   ];
 }
 
 export function workload(_, kind, namespace, name) {
-  if (!Object.hasOwn(kinds.WORKLOADS, kind) || !name) return [title('There is no such page.')];
+  if (!Object.hasOwn(kinds.WORKLOADS, kind) || !name) return [title('Page not found.')];
   const source = kinds.workloads(kind, namespace, name);
   const [it] = source.items;
-  if (!it) return [title(name), lack(source, [], `There is no such ${kind} in ${namespace}.`)];
+  if (!it) return [title(name), lack(source, [], `${kind} not found in namespace ${namespace}.`)];
   const isOwn = ({ owner }) => owner?.kind === kind && owner.name === name;
   const parts = kind === 'CronJob' ? kinds.workloads('Job', namespace) : kinds.pods(namespace, it.selector);
   const jobs = parts.items.filter(isOwn).reverse();
@@ -45,8 +45,8 @@ export function workload(_, kind, namespace, name) {
     h('div.card', facts({ Kind: kind, Namespace: namespace, Image: it.images.join(', '), Age: age(it.created) }), it.bar && bar(it.bar), h('p.detail', it.detail)),
     kind === 'Deployment' && revisions(kinds.replicaSets(namespace, it.selector).items.filter(isOwn), parts.items),
     kind === 'CronJob'
-      ? section('Jobs', lack(parts, jobs, 'It has not run yet.') ?? workloadTable(jobs, namespace))
-      : section('Pods', lack(parts, parts.items, 'It has none.') ?? podTable(parts.items, namespace)),
+      ? section('Jobs', lack(parts, jobs, 'No Jobs.') ?? workloadTable(jobs, namespace))
+      : section('Pods', lack(parts, parts.items, 'No pods.') ?? podTable(parts.items, namespace)),
     history(kind, namespace, name),
   ];
 }
@@ -55,7 +55,7 @@ export function workload(_, kind, namespace, name) {
 function revisions(sets, pods) {
   const podsOf = (set) => pods.filter((pod) => pod.owner?.name === set.name);
   return sets.length > 0 && section('Revisions', table('Revisions', sets.sort((a, b) => b.revision - a.revision), {
-    Name: (it) => [`Revision ${it.revision}`, h('small', it === sets[0] ? 'the newest' : it.wanted ? 'on its way out' : 'kept to go back to')],
+    Name: (it) => [`Revision ${it.revision}`, h('small', it === sets[0] ? 'latest' : it.wanted ? 'scaling down' : 'kept for rollback')],
     Pods: (it) => [dots(podsOf(it)), h('small', it.wanted || it.ready ? `${it.ready} of ${it.wanted} ready` : 'none')],
     Image: (it) => h('span.quiet', it.images.join(', ')),
     Age: (it) => age(it.created),
@@ -63,11 +63,11 @@ function revisions(sets, pods) {
 }
 
 export function pod(scope, namespace, name) {
-  if (!name) return [title('There is no such page.')];
+  if (!name) return [title('Page not found.')];
   const source = kinds.pod(namespace, name);
   // What it said last is what somebody has come for: it stays when the pod goes.
   const it = source.items[0] ?? chosen.get('pod');
-  if (!it) return [title(name), lack(source, [], `There is no such pod in ${namespace}.`)];
+  if (!it) return [title(name), lack(source, [], `Pod not found in namespace ${namespace}.`)];
   chosen.set('pod', it);
   const { spec, status } = it;
   const isGone = !source.items[0];
@@ -85,7 +85,7 @@ export function pod(scope, namespace, name) {
       Name: (it) => [it.name, h('small', it.role)], State: (it) => [state(it), h('small', it.more)], Restarts: (it) => it.restarts || '', Image: (it) => h('span.quiet', it.image),
     })),
     volumes.length > 0 && section('Volumes', table('Volumes', volumes.map(({ name, ...rest }) => ({ key: name, name, source: Object.entries(rest)[0] ?? [] })), {
-      Name: (it) => it.name, Kind: (it) => it.source[0], From: ({ source: [, from] }) => from?.claimName ?? from?.secretName ?? from?.name ?? from?.path,
+      Name: (it) => it.name, Kind: (it) => it.source[0], Source: ({ source: [, from] }) => from?.claimName ?? from?.secretName ?? from?.name ?? from?.path,
     })),
     history('Pod', namespace, name),
   ];
@@ -101,11 +101,11 @@ function containers({ spec, status }) {
   const groups = [['', spec.containers, status.containerStatuses], ['init', spec.initContainers, status.initContainerStatuses], ['ephemeral', spec.ephemeralContainers, status.ephemeralContainerStatuses]];
   return groups.flatMap(([role, all = [], statuses = []]) => all.map(({ name, image }) => {
     const { state: { running, terminated, waiting } = {}, ready, restartCount, lastState } = statuses.find((it) => it.name === name) ?? {};
-    const end = (it) => it && `${it.reason ?? 'Ended'} with code ${it.exitCode}`;
+    const end = (it) => it && `${it.reason ?? 'Terminated'} with exit code ${it.exitCode}`;
     const [tone, state] = running ? (ready ? ['fine', 'Running'] : ['waiting', 'Running, not ready'])
       : terminated ? [terminated.exitCode ? 'critical' : 'done', end(terminated)]
       : [/Err|BackOff|Invalid/.test(waiting?.reason) ? 'critical' : 'waiting', waiting?.reason ?? 'Waiting'];
-    return { key: name, name, image, role, tone, state, restarts: restartCount, more: waiting?.message ?? (lastState?.terminated && `Before: ${end(lastState.terminated)}`) };
+    return { key: name, name, image, role, tone, state, restarts: restartCount, more: waiting?.message ?? (lastState?.terminated && `Last state: ${end(lastState.terminated)}`) };
   }));
 }
 
@@ -119,8 +119,8 @@ function logs(pod, all, isGone) {
     h('div.tools',
       all.length > 1 && h('select', { 'aria-label': 'Container', onchange: (event) => choose('container', event.target.value) },
         all.map((it) => h('option', { selected: it === container }, it.name))),
-      container.restarts > 0 && toggle('previous', 'Before its last restart'),
-      toggle('times', 'Times'),
+      container.restarts > 0 && toggle('previous', 'Previous container'),
+      toggle('times', 'Timestamps'),
       h('span.quiet', source.words)),
     h(chosen.get('times') ? 'div.timed' : 'div', source.pane));
 }

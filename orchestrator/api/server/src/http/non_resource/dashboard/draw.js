@@ -106,8 +106,8 @@ export const facts = (all) => h('dl.facts', Object.entries(all).map(([name, valu
 // What stands in the place of a list that has nothing to show; null if it has.
 export function lack(source, items, nothing) {
   if (items.length) return null;
-  if (!source.known) return h('p.empty', 'Asking the cluster…');
-  return h('p.empty', source.refusal ? `Not shown: ${source.refusal.message}` : nothing);
+  if (!source.known) return h('p.empty', 'Loading…');
+  return h('p.empty', source.refusal ? `Failed to load: ${source.refusal.message}` : nothing);
 }
 
 // The first of many, and a button for the next.
@@ -135,6 +135,6 @@ export function filtered(items, textOf) {
   return [
     words.length ? items.filter((it) => has(textOf(it).join(' ').toLowerCase())) : items,
     h('input.filter', { type: 'search', placeholder: 'Filter', 'aria-label': 'Filter', autocapitalize: 'none', spellcheck: 'false', oninput }),
-    words.length ? 'Nothing matches.' : null,
+    words.length ? 'No results match the filter.' : null,
   ];
 }

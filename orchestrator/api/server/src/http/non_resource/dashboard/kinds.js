@@ -88,12 +88,12 @@ function rollout(kind, object) {
   const isHeld = strategy?.type === 'OnDelete' || (strategy?.rollingUpdate?.partition ?? 0) >= Math.max(old, 1);
   const isNew = progress && progress.reason !== 'NewReplicaSetAvailable';
   const [tone, state] =
-    progress?.status === 'False' ? ['critical', 'Stuck']
+    progress?.status === 'False' ? ['critical', 'Stalled']
     : spec.paused ? ['done', 'Paused']
     : old && !isHeld ? ['waiting', 'Rolling out']
-    : ready < wanted ? (isNew ? ['waiting', 'Starting'] : [ready ? 'waiting' : 'warning', 'Not all ready'])
+    : ready < wanted ? (isNew ? ['waiting', 'Starting'] : [ready ? 'waiting' : 'warning', 'Degraded'])
     : wanted ? ['fine', 'Ready'] : ['done', 'No pods'];
-  const detail = old ? `${updated} new, ${old} old · ${ready} ready of ${wanted} wanted` : `${ready} of ${wanted} ready`;
+  const detail = old ? `${updated} new, ${old} old · ${ready} ready of ${wanted} desired` : `${ready} of ${wanted} ready`;
   return { tone, state, detail, bar: old ? [updated, old, wanted - there] : [ready, 0, wanted - ready] };
 }
 
@@ -102,7 +102,7 @@ function job(object) {
   const is = (type) => condition(object, type)?.status === 'True';
   const [tone, state] = is('Failed') ? ['critical', 'Failed'] : is('Complete') ? ['done', 'Complete'] : spec.suspend ? ['done', 'Suspended'] : ['fine', 'Running'];
   const wanted = spec.completions ?? 1;
-  const detail = [`${succeeded} of ${wanted} done`, active && `${active} at work`, failed && `${failed} failed`].filter(Boolean).join(', ');
+  const detail = [`${succeeded} of ${wanted} succeeded`, active && `${active} active`, failed && `${failed} failed`].filter(Boolean).join(', ');
   return { tone, state, detail, bar: [succeeded, active, wanted - succeeded - active] };
 }
 
@@ -114,7 +114,7 @@ function node(object) {
   // Of all but Ready, True is what is wrong.
   const ills = (status.conditions ?? []).filter((it) => it.type !== 'Ready' && it.status === 'True');
   const [tone, state] =
-    ready?.status !== 'True' ? ['critical', ready?.status === 'False' ? 'Not ready' : 'Silent']
+    ready?.status !== 'True' ? ['critical', ready?.status === 'False' ? 'Not ready' : 'Unreachable']
     : ills.length ? ['warning', ills[0].type]
     : spec.unschedulable ? ['waiting', 'Cordoned'] : ['fine', 'Ready'];
   return {
@@ -126,7 +126,7 @@ function node(object) {
 
 const machine = ({ spec = {}, status = {} }) => ({
   role: status.voter ? 'voter' : status.voter === false ? 'worker' : '', version: status.version, kernel: status.kernel, booted: status.bootedAt,
-  tone: 'waiting', state: spec.newcomer && !spec.identityKey && !spec.newcomer.approved ? 'Waits for approval' : 'Joining',
+  tone: 'waiting', state: spec.newcomer && !spec.identityKey && !spec.newcomer.approved ? 'Pending approval' : 'Joining',
 });
 
 export const upgrades = () =>

@@ -10,13 +10,13 @@ export const wrong = (troubles) => troubles.value?.items.filter((it) => it.sever
 
 // The first thing to read.
 export function verdict(troubles) {
-  if (!troubles.known) return ['done', 'Asking the cluster…'];
-  if (troubles.refusal) return ['done', 'What is wrong cannot be told.'];
+  if (!troubles.known) return ['done', 'Loading…'];
+  if (troubles.refusal) return ['done', 'Diagnostics are unavailable.'];
   const all = wrong(troubles);
-  if (all.length) return [all.some((it) => it.severity === 'Critical') ? 'critical' : 'warning', `${count(all.length, 'thing is', 'things are')} wrong.`];
-  if (troubles.lostAt) return ['done', 'All was well when last heard.'];
+  if (all.length) return [all.some((it) => it.severity === 'Critical') ? 'critical' : 'warning', `${count(all.length, 'problem')} found.`];
+  if (troubles.lostAt) return ['done', 'No problems at the last update.'];
   const waiting = troubles.value.items.length;
-  return waiting ? ['waiting', `${count(waiting, 'thing is on its', 'things are on their')} way.`] : ['fine', 'All is well.'];
+  return waiting ? ['waiting', `${count(waiting, 'resource')} pending.`] : ['fine', 'No problems found.'];
 }
 
 export function overview(namespace) {
@@ -32,17 +32,17 @@ export function overview(namespace) {
     machines.items.length && share(machines.items, 'machine'),
     pods.known && !pods.refusal && share(pods.items.filter((it) => it.tone !== 'done'), 'pod') + (namespace && ` in ${namespace}`),
   ];
-  const hint = pods.refusal?.code === 403 && `You may not look into ${namespace || 'all namespaces'}: type the name of yours above.`;
+  const hint = pods.refusal?.code === 403 && `You do not have permission to list pods in ${namespace || 'all namespaces'}. Enter your namespace above.`;
   return [
     h('div.verdict', h('h1', { tabindex: -1 }, mark(tone), words), h('p.quiet', hint || [...sums, troubles.refusal?.message].filter(Boolean).join(' · '))),
-    shown.length > 0 && h('section', { key: 'troubles', 'aria-label': 'What is wrong' }, shown.map(troubleCard), more),
+    shown.length > 0 && h('section', { key: 'troubles', 'aria-label': 'Problems' }, shown.map(troubleCard), more),
     upgrade && section('Upgrade', h('div.card',
-      h('p', `${upgrade.updated} of ${count(upgrade.machines, 'machine')} run ${upgrade.version}.`), bar([upgrade.updated, 0, upgrade.machines - upgrade.updated]),
+      h('p', `${upgrade.updated} of ${count(upgrade.machines, 'machine')} upgraded to ${upgrade.version}.`), bar([upgrade.updated, 0, upgrade.machines - upgrade.updated]),
       upgrade.waitsFor?.map((it) => h('p.quiet', it)))),
-    moving.length > 0 && section('Not settled', workloadTable(moving, namespace, 10)),
+    moving.length > 0 && section('Progressing or unhealthy workloads', workloadTable(moving, namespace, 10)),
     machines.items.length > 0 && section('Machines', machineCards(worstFirst(machines.items), pods.items, 12)),
-    machines.refusal && workloads.length > moving.length && section('Workloads', workloadTable(workloads.filter((it) => !moving.includes(it)), namespace, 10, 'Calm')),
-    warnings.length > 0 && section('Last warnings', eventTable(warnings, true, 5)),
+    machines.refusal && workloads.length > moving.length && section('Workloads', workloadTable(workloads.filter((it) => !moving.includes(it)), namespace, 10, 'Healthy workloads')),
+    warnings.length > 0 && section('Recent warnings', eventTable(warnings, true, 5)),
   ];
 }
 
@@ -70,7 +70,7 @@ function machineCards(machines, pods, step) {
   const podsOf = new Map(shown.map((it) => [it.name, []]));
   for (const pod of pods) if (pod.tone !== 'done') podsOf.get(pod.node)?.push(pod);
   // What pods of a silent machine have said last is not to be believed.
-  const doubted = (it) => podsOf.get(it.name).map((pod) => (it.state === 'Silent' ? { ...pod, tone: 'warning', state: 'not known' } : pod));
+  const doubted = (it) => podsOf.get(it.name).map((pod) => (it.state === 'Unreachable' ? { ...pod, tone: 'warning', state: 'unknown' } : pod));
   const card = (it) => h(`li.card.machine.${it.tone}`, { key: it.name, 'data-machine': it.name },
     h('div.head', h('h3', link({ kind: 'Node', name: it.name })), it.role && h(`span.role.${it.role}`, it.role), state(it)),
     h('p.quiet', [it.address, it.version].filter(Boolean).join(' · ')),
@@ -83,7 +83,7 @@ export function meters(machine, used) {
   const size = (bytes) => (bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
   const meter = (label, part, whole) => {
     const percent = Math.min(Math.round((100 * used?.[part]) / machine[part]), 100);
-    return h('div.line', h('span.quiet', label), bar(percent >= 0 ? [percent, 0, 100 - percent] : [0, 0, 1]), h('span.figure', percent >= 0 ? `${percent} % of ${whole}` : 'not known'));
+    return h('div.line', h('span.quiet', label), bar(percent >= 0 ? [percent, 0, 100 - percent] : [0, 0, 1]), h('span.figure', percent >= 0 ? `${percent} % of ${whole}` : 'unknown'));
   };
   return h('div.meters', meter('CPU', 'cpu', count(machine.cpu, 'core')), meter('Memory', 'memory', size(machine.memory)));
 }
@@ -121,12 +121,12 @@ export const podTable = (items, namespace, machine, hasViews = !kinds.machines()
 export function events(namespace) {
   const source = kinds.events(namespace);
   const [items, filter, none] = filtered(source.items, (it) => [it.state, it.tone, it.message, it.namespace, it.about.kind, it.about.name]);
-  return [title('Events', filter), lack(source, items, none ?? 'Nothing has happened lately.') ?? eventTable(items, true)];
+  return [title('Events', filter), lack(source, items, none ?? 'No recent events.') ?? eventTable(items, true)];
 }
 
 export const eventTable = (items, areOfMany, step) => table('Events', [...items].sort((a, b) => b.time - a.time), {
   Reason: (it) => [state(it), it.tone === 'warning' && h('span.unseen', ', a warning')],
-  About: areOfMany && ((it) => [link(it.about), h('small', it.about.kind, it.about.namespace && ` in ${it.about.namespace}`)]),
+  Object: areOfMany && ((it) => [link(it.about), h('small', it.about.kind, it.about.namespace && ` in ${it.about.namespace}`)]),
   Message: (it) => [it.message, it.count > 1 && h('span.quiet', ` (${it.count} times)`)],
   Age: (it) => age(it.time),
 }, step);
@@ -134,7 +134,7 @@ export const eventTable = (items, areOfMany, step) => table('Events', [...items]
 export function volumes(namespace) {
   const source = kinds.claims(namespace);
   const [items, filter, none] = filtered(source.items, (it) => [it.name, it.namespace, it.state, it.class, it.volume]);
-  return [title('Volumes', filter), lack(source, items, none ?? 'No volume is claimed.') ?? table('Volumes', worstFirst(items), {
+  return [title('Volumes', filter), lack(source, items, none ?? 'No PersistentVolumeClaims.') ?? table('Volumes', worstFirst(items), {
     Name: (it) => it.name, Namespace: !namespace && ((it) => it.namespace), State: state, Size: (it) => it.size, Class: (it) => it.class, Volume: (it) => it.volume,
   })];
 }

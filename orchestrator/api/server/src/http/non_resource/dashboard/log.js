@@ -28,8 +28,8 @@ class Log extends Source {
 
   get words() {
     if (this.isOpen) return 'Following';
-    if (this.isOver && this.known && !this.lostAt && (this.last || !this.refusal)) return 'This is all.';
-    return this.refusal?.message ?? (this.lostAt ? 'Its machine does not answer; trying again.' : this.known ? 'Waiting for more…' : '');
+    if (this.isOver && this.known && !this.lostAt && (this.last || !this.refusal)) return 'End of log.';
+    return this.refusal?.message ?? (this.lostAt ? 'Cannot read the log: the node is not responding. Retrying.' : this.known ? 'Waiting for output…' : '');
   }
 
   async step(signal) {

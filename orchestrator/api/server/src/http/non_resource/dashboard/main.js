@@ -35,12 +35,12 @@ async function signIn(token, failure) {
     const { userInfo } = (await (await ask('/apis/authentication.k8s.io/v1/selfsubjectreviews', { body })).json()).status;
     namespace = kept.namespace ?? (await home(userInfo.username));
     user = { name: userInfo.username, ends: userInfo.extra?.['podium.dev/pass-ends']?.[0] * 1000 };
-    session.ended = () => signOut('Your sign-in has ended.');
+    session.ended = () => signOut('Your session has expired or was revoked. Sign in again.');
     arrive();
   } catch (error) {
     if (error.code === 401) return signOut(failure);
     // The pass is kept for the next try.
-    [user, complaint] = [null, `The cluster does not answer (${error.message}). Reload to try again.`];
+    [user, complaint] = [null, `Sign-in request failed (${error.message}). Reload to try again.`];
     draw();
   }
 }
@@ -70,7 +70,7 @@ function takePass() {
 }
 
 function begin() {
-  signIn(kept.pass ?? '', kept.pass && 'This link has ended, or is of another cluster.');
+  signIn(kept.pass ?? '', kept.pass && 'This login link has expired, was revoked or belongs to another cluster. Create a new link.');
   draw();
 }
 
@@ -78,14 +78,14 @@ function door() {
   const onsubmit = (event) => {
     event.preventDefault();
     const token = event.target.elements.token.value.trim();
-    if (/^[!-~]+$/.test(token)) signIn(token, 'The cluster does not know this token.');
-    else signOut('This is no token.');
+    if (/^[!-~]+$/.test(token)) signIn(token, 'Sign-in failed: the token is invalid or has expired.');
+    else signOut('Invalid token: only printable ASCII characters without spaces are allowed.');
   };
   return h('main.door', { key: 'door' }, brand(), h('h1', 'Sign in'),
     h('p.complaint', { role: 'alert' }, complaint && [mark('warning'), complaint]),
-    h('p', 'Where you have a kubeconfig, this prints a link that lets you look for an hour:'), h('pre.command', 'podium page'),
+    h('p', 'Run this command with your kubeconfig to get a read-only login link, valid for one hour:'), h('pre.command', 'podium dashboard'),
     h('form', { onsubmit },
-      h('label', { for: 'token' }, 'Or show a token, of a ServiceAccount or of your identity provider. It is stored nowhere.'),
+      h('label', { for: 'token' }, 'Or enter a ServiceAccount or OIDC token. The token is not stored.'),
       h('div.tools', h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, placeholder: 'Token' }), h('button.main', 'Sign in'))));
 }
 
@@ -125,15 +125,15 @@ function frame() {
   const hidden = { machines: machines.refusal };
   const [wrong, lost] = [lists.wrong(troubles).length, lostAt()];
   const tab = ([key, [name]]) => !hidden[key] && h('a', { href: `#/${key}`, 'aria-current': name === label && 'page' },
-    name, !key && wrong > 0 && h('b.number', wrong, h('span.unseen', ' wrong')));
+    name, !key && wrong > 0 && h('b.number', wrong, h('span.unseen', wrong === 1 ? ' problem' : ' problems')));
   document.title = `${wrong ? `(${wrong}) ` : ''}${names.at(-1) || label} · Podium`;
   return [
     h('header', { key: 'header' }, brand(), h('nav', { 'aria-label': 'Views' }, [...VIEWS].map(tab)), scope()),
-    h('div.stale', { key: 'stale', role: 'alert' }, lost > 0 && h('p', mark('warning'), `Not live since ${clock(lost)}: the cluster does not answer at this address. Trying again.`)),
+    h('div.stale', { key: 'stale', role: 'alert' }, lost > 0 && h('p', mark('warning'), `Disconnected since ${clock(lost)}: the API server at this address is not responding. Retrying.`)),
     h('main', { key: location.hash || '#/' }, names[0] && one ? one(namespace, ...names) : many(namespace)),
     h('footer', { key: 'footer' },
-      h('span.state', mark(lost ? 'warning' : 'fine'), lost ? 'Not live' : 'Live'),
-      h('span', user.name, user.ends > 0 && `, until ${clock(user.ends)}`),
+      h('span.state', mark(lost ? 'warning' : 'fine'), lost ? 'Disconnected' : 'Live'),
+      h('span', user.name, user.ends > 0 && `, session expires at ${clock(user.ends)}`),
       session.token && h('button', { onclick: () => signOut() }, 'Sign out')),
     // Screen readers are told when the verdict changes, and of nothing else that moves.
     h('p.unseen', { key: 'verdict', role: 'status' }, troubles.known && lists.verdict(troubles)[1]),
