@@ -1,6 +1,6 @@
 //! HorizontalPodAutoscaler suite: a web service whose load doubles and halves, and the accuracy and cost of resource metrics. `make
-//! campaign ONLY=autoscaling` runs it and updates `docs/concepts/autoscaling.md`. It needs an idle host, because an emulated machine counts stolen
-//! time as CPU usage.
+//! campaign ONLY=autoscaling` runs it and updates `docs/reference/benchmarks.md`. It needs an idle host, because an emulated machine
+//! counts stolen time as CPU usage.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -36,13 +36,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let options = frozen("autoscaling")?;
     let mut rig = Rig::thaw(&options, 1)?;
     rig.cluster.registry().context("no registry")?.push(&static_bash(&options.layout.cache())?)?;
-    let mut text = String::new();
+    let mut text = "\n| measurement | result |\n|---|---|\n".to_owned();
     for part in [wave, exactness, cost] {
         let told = part(&mut rig)?;
         println!("{told}");
-        write!(text, "\n{told}\n")?;
+        writeln!(text, "{told}")?;
         rig.kubectl.run(&["delete", "hpa,deployments", "--all", "--cascade=foreground"])?;
     }
+    text.push('\n');
     docs::fill(&project().join("docs/reference/benchmarks.md"), "autoscaling", &text)
 }
 
@@ -132,8 +133,11 @@ fn wave(rig: &mut Rig) -> anyhow::Result<String> {
         rose <= ANSWER && fell <= WINDOW + ANSWER,
         "the autoscaler reacted too slowly:\n{plot}"
     );
+    println!("{plot}");
+    let [rose, fell, window] = [rose, fell, WINDOW].map(|it| it.as_secs());
     Ok(format!(
-        "```text\n{plot}```\n\nReplicas rose after {rose:?}, and were two again after {fell:?}, of which {WINDOW:?} are the window."
+        "| scale-up from two replicas begins | after {rose} s |\n\
+         | scale-down to two replicas, with a {window} s stabilization window | after {fell} s |"
     ))
 }
 
@@ -157,11 +161,12 @@ fn exactness(rig: &mut Rig) -> anyhow::Result<String> {
     deploy(rig, "loop", 1, "while :; do :; done", &json!({"cpu": "500m"}))?;
     let ready = Instant::now();
     rig.until("the pod's metrics", |rig| Ok((used(rig, "loop")? > 0.0).then_some(())))?;
-    let first = ready.elapsed();
+    let first = ready.elapsed().as_secs_f64();
     let errors = sample(ANSWER, || Ok((used(rig, "loop")? - 500.0).abs() / 5.0))?;
     let (count, worst) = (errors.len(), errors.into_iter().fold(0.0, f64::max));
     Ok(format!(
-        "A loop with a limit of 500m had metrics {first:.1?} after it was ready; the worst of {count} readings was off by {worst:.1} %."
+        "| first metrics of a pod | {first:.1} s after Ready |\n\
+         | largest error in {count} CPU readings of a busy loop limited to 500m | {worst:.1} % |"
     ))
 }
 
@@ -176,6 +181,6 @@ fn cost(rig: &mut Rig) -> anyhow::Result<String> {
     };
     let (one, fifty) = (percent(1)?, percent(50)?);
     Ok(format!(
-        "All of `node` at rest took {one:.1} % of an emulated processor with one pod, and {fifty:.1} % with fifty."
+        "| idle CPU of `node` with one pod; with fifty | {one:.1} %; {fifty:.1} % of a guest core |"
     ))
 }

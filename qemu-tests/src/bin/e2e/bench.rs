@@ -1,7 +1,7 @@
 //! Benchmark runner (`make bench`) for the results in docs/reference/benchmarks.md.
 //!
 //! Each benchmark starts what it needs, takes medians of at least five runs, and returns Markdown tables, which replace its marked section
-//! of the page. Targets are defined next to their measurements.
+//! of the page.
 
 mod api;
 mod boot;
@@ -61,7 +61,7 @@ pub(crate) struct Arguments {
     /// The directory with the release binaries and Cargo examples.
     #[arg(long)]
     programs: PathBuf,
-    /// An earlier build of the API's `serve` example, to measure alternately with the current one.
+    /// An earlier build of the API's `serve` example, to measure alternately with the current one. The comparison goes to stderr only.
     #[arg(long)]
     earlier_api: Option<PathBuf>,
     /// The page to write the tables into.
@@ -124,7 +124,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         let tables =
             part(&mut bench).with_context(|| format!("{name}\n{}", bench.cluster.consoles()))?;
         let took = began.elapsed().as_secs();
-        let text = format!("{tables}\nThe host's load was {load} before; it took {took} s.\n");
+        let text = format!("{tables}\nHost load before the run: {load}. Duration: {took} s.\n");
         put(name, &text)?;
     }
     Ok(())

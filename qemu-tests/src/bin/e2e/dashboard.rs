@@ -1,5 +1,5 @@
 //! Dashboard test in Debian's Chromium against three machines. `make campaign ONLY=page MINUTES=0` runs it and updates the screenshots and
-//! measurements in `docs/concepts/dashboard.md`.
+//! measurements in `docs/reference/benchmarks.md`.
 //!
 //! `visit.mjs` drives the browser. To change the cluster, it prints a request and reads a one-line reply.
 

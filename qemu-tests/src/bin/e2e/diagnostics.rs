@@ -1,7 +1,7 @@
 //! Diagnostics suite: injects fifteen faults in turn into a three-machine cluster, and checks that Trouble objects and `podium why` report
 //! each one promptly and clear afterwards.
 //!
-//! `make campaign ONLY=troubles` runs it and updates `docs/reference/troubleshooting.md`. A failing case does not stop the others.
+//! `make campaign ONLY=troubles` runs it and updates `docs/reference/benchmarks.md`. A failing case does not stop the others.
 
 mod cases;
 mod environment;
@@ -18,8 +18,6 @@ use cases::{CASES, Case, FaultAction};
 use environment::Fixture;
 
 const TROUBLES: &str = "/apis/podium.dev/v1/troubles";
-/// Target detection time at default timings. Exceeding it is reported but not a failure, because the host may be busy.
-const PROMISED: Duration = Duration::from_secs(10);
 /// Detection time above which a case fails.
 const SAID: Duration = Duration::from_secs(90);
 /// Time allowed for a diagnosis to clear. NTP polls and controller retries happen within a minute.
@@ -48,9 +46,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let accelerator = stage.rig.cluster.accelerator().0;
     let factor = if arguments.real_timings { 1 } else { accelerator.timings_factor() };
     let mut table = format!(
-        "\nThree machines ({accelerator:?}, `timings.factor` {factor}). The last column is reckoned: where finding a fault is waiting, the seconds \
-         are divided by that factor; the others are work, which a real machine does sooner, or waits that are no longer here.\n\n\
-         | fault | reason | cause | next step | seconds in the rig | with real timings |\n|---|---|---|---|---|---|\n"
+        "\nThree machines ({accelerator:?}, `timings.factor` {factor}).\n\n| fault | reason | seconds |\n|---|---|---|\n"
     );
     let mut failed = Vec::new();
     let mut note = |name: &'static str, done: anyhow::Result<()>| {
@@ -64,8 +60,8 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         let began = Instant::now();
         println!("== {}", case.name);
         let told = is_told(&mut stage, case);
-        writeln!(table, "{}", row(case, told.as_ref().ok(), factor))?;
-        note(case.name, told.map(|told| print(case, &told, factor)));
+        writeln!(table, "{}", row(case, told.as_ref().ok()))?;
+        note(case.name, told.map(|told| print(case, &told)));
         note(case.name, is_healed(&mut stage, case).context("after it was healed"));
         note(case.name, stage.sweep());
         println!("   the case took {:.0} s", began.elapsed().as_secs_f64());
@@ -73,7 +69,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     note("after", is_calm(&mut stage));
     if arguments.cases.is_empty() {
         docs::fill(
-            &project().join("docs/reference/troubleshooting.md"),
+            &project().join("docs/reference/benchmarks.md"),
             "troubles",
             &format!("{table}\n"),
         )?;
@@ -215,23 +211,13 @@ fn lines(troubles: &[Value]) -> String {
     if troubles.is_empty() { " nothing".to_owned() } else { troubles.iter().map(line).collect() }
 }
 
-/// Formats the measured detection time and its estimate at default timings.
-fn seconds(case: &Case, told: &Diagnosis, factor: u32) -> [String; 2] {
-    let (real, bound) = if case.waits { (told.after / factor, "") } else { (told.after, "≤ ") };
-    let late = if real > PROMISED { " (late)" } else { "" };
-    [format!("{:.1}", told.after.as_secs_f64()), format!("{bound}{:.1}{late}", real.as_secs_f64())]
-}
-
-fn print(case: &Case, told: &Diagnosis, factor: u32) {
-    let [rig, real] = seconds(case, told, factor);
+fn print(case: &Case, told: &Diagnosis) {
     println!("   {}\n   {}", text(&told.trouble, "cause"), text(&told.trouble, "next"));
-    println!("   {} after {rig} s; with real timings: {real}", case.reason);
+    println!("   {} after {:.1} s", case.reason, told.after.as_secs_f64());
 }
 
-fn row(case: &Case, told: Option<&Diagnosis>, factor: u32) -> String {
+fn row(case: &Case, told: Option<&Diagnosis>) -> String {
     let (name, reason) = (case.name.replace('-', " "), case.reason);
-    let Some(told) = told else { return format!("| {name} | `{reason}` | not said | | | |") };
-    let [cause, next] = ["cause", "next"].map(|it| text(&told.trouble, it).replace('|', "\\|"));
-    let [rig, real] = seconds(case, told, factor);
-    format!("| {name} | `{reason}` | {cause} | {next} | {rig} | {real} |")
+    let Some(told) = told else { return format!("| {name} | `{reason}` | not detected |") };
+    format!("| {name} | `{reason}` | {:.1} |", told.after.as_secs_f64())
 }

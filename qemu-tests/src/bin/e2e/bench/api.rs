@@ -29,12 +29,12 @@ const LISTED: &str = "/api/v1/namespaces/kube-public/configmaps";
 
 /// Label and decimal places of each result of [`round`].
 const ROWS: [(&str, usize); 7] = [
-    ("creates a second, 1 client", 0),
-    ("creates a second, 32 clients", 0),
-    ("gets a second, 32 clients", 0),
-    ("lists of 500 a second, 4 clients", 0),
-    ("milliseconds until one of 180 watchers sees a change, p50", 1),
-    ("p99", 1),
+    ("creates per second, 1 client", 0),
+    ("creates per second, 32 clients", 0),
+    ("gets per second, 32 clients", 0),
+    ("lists of 500 per second, 4 clients", 0),
+    ("watch latency with 180 watchers, p50 ms", 1),
+    ("watch latency with 180 watchers, p99 ms", 1),
     ("resident MiB with 25,000 objects", 0),
 ];
 
@@ -45,16 +45,15 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         now.push(round(&bench.programs.join("examples/serve"), &folder)?);
         earlier.extend(bench.earlier_api.as_ref().map(|it| round(it, &folder)).transpose()?);
     }
-    let columns = ["", "now", "earlier", "ratio of the medians"];
-    let shown = if earlier.is_empty() { 2 } else { columns.len() };
-    let mut table = Table::new("API: least / **median** / most of five rounds", &columns[..shown]);
+    let mut table = Table::new("API: min / **median** / max of five rounds", &["", "result"]);
     for (row, (words, digits)) in ROWS.into_iter().enumerate() {
         let [now, earlier] =
             [&now, &earlier].map(|rounds| rounds.iter().map(|it| it[row]).collect::<Vec<_>>());
-        let ratio = format!("{:.2}", median(&now) / median(&earlier));
-        table.row(
-            &[words.to_owned(), spread(&now, digits), spread(&earlier, digits), ratio][..shown],
-        );
+        table.row(&[words.to_owned(), spread(&now, digits)]);
+        if !earlier.is_empty() {
+            let (ratio, earlier) = (median(&now) / median(&earlier), spread(&earlier, digits));
+            eprintln!("api: {words}: earlier build {earlier}; current / earlier {ratio:.2}");
+        }
     }
     Ok(table.finish())
 }

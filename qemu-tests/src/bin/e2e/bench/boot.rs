@@ -14,7 +14,7 @@ use podium_local_cluster::console::{Console, tail};
 use podium_local_cluster::process::Child;
 
 use super::Bench;
-use super::statistics::{Table, judged, median, spread};
+use super::statistics::{Table, median, spread};
 
 const ROUNDS: usize = 5;
 const LIMIT: Duration = Duration::from_secs(120);
@@ -45,27 +45,17 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 
 fn summary(bare: &[f64], blank: &[Boot], again: &[Boot]) -> String {
     let mut table = Table::new(
-        "Boot: seconds on the host's clock, least / **median** / most",
-        &["", "same kernel, static program", "Podium, blank disk", "Podium, later boots"],
+        "Boot: seconds on the host's clock, min / **median** / max",
+        &["", "baseline", "Podium, blank disk", "Podium, later boots"],
     );
     let column =
         |boots: &[Boot], value: fn(&Boot) -> f64| boots.iter().map(value).collect::<Vec<_>>();
     let row = |name: &str, bare: String, value: fn(&Boot) -> f64| {
         [name.to_owned(), bare, spread(&column(blank, value), 2), spread(&column(again, value), 2)]
     };
-    table.row(&row("QEMU's start → process 1", spread(bare, 2), |boot| boot.process_1));
-    table.row(&row("process 1 → Ready", String::new(), |boot| boot.ready - boot.process_1));
-    table.row(&row("QEMU's start → Ready", String::new(), |boot| boot.ready));
-    let judge = |boots: &[Boot]| {
-        let took = median(&column(boots, |boot| boot.ready - boot.process_1));
-        let own = median(&column(boots, |boot| boot.process_1));
-        format!(
-            "its own kernel's {}; the bare kernel's {}",
-            judged(took, own, "s"),
-            judged(took, median(bare), "s")
-        )
-    };
-    table.row(&["process 1 → Ready against".to_owned(), String::new(), judge(blank), judge(again)]);
+    table.row(&row("QEMU start → PID 1", spread(bare, 2), |boot| boot.process_1));
+    table.row(&row("PID 1 → Ready", String::new(), |boot| boot.ready - boot.process_1));
+    table.row(&row("QEMU start → Ready", String::new(), |boot| boot.ready));
     table.finish()
 }
 
@@ -109,11 +99,14 @@ fn boot_podium(bench: &mut Bench) -> anyhow::Result<Boot> {
         } else if let Some((stamp, _)) =
             stamped(line).filter(|(_, text)| text.starts_with("address "))
         {
-            boot.phases.push(("*address, from its asking*".to_owned(), (stamp - address) * 1e3));
+            boot.phases.push((
+                "*IP address acquired, since the request*".to_owned(),
+                (stamp - address) * 1e3,
+            ));
         } else if let Some((what, took)) = line.split_once(" milliseconds=") {
             let what = what.rsplit(": ").next().unwrap_or(what);
             boot.phases.push((
-                format!("*node: {what}, from its start*"),
+                format!("*node: {what}, since node start*"),
                 took.parse().unwrap_or_default(),
             ));
         } else if line.contains(" is ready: ") {
@@ -222,5 +215,5 @@ pub(crate) fn follow(path: &Path, mut enough: impl FnMut(&str) -> bool) -> anyho
         }
         std::thread::sleep(LOOK);
     }
-    bail!("{} seconds went by:\n{}", LIMIT.as_secs(), tail(path, 40))
+    bail!("timed out after {} s waiting for console output:\n{}", LIMIT.as_secs(), tail(path, 40))
 }

@@ -34,8 +34,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         all.extend(ready.last());
     }
     let mut table = Table::new(
-        "Three blank machines of 256 MiB, one config: seconds from QEMU's start, least / **median** / most of five",
-        &["same kernel, static program: all three at process 1", "first Ready", "all three Ready"],
+        "Three blank machines of 256 MiB, one config: seconds from QEMU start, min / **median** / max of five",
+        &["baseline: all three at PID 1", "first Ready", "all three Ready"],
     );
     table.row(&[spread(&bare, 1), spread(&first, 1), spread(&all, 1)]);
     Ok(table.finish())

@@ -17,18 +17,18 @@ const FIELDS: usize = 600;
 
 /// Label of each result of [`round`], and whether it is compared with the first.
 const ROWS: [(&str, bool); 5] = [
-    ("ConfigMaps made a second, 32 clients", true),
+    ("ConfigMaps created per second, 32 clients", true),
     ("custom objects", true),
     ("custom objects with a CEL rule", true),
-    ("resident kB for each definition of two fields that is in use", false),
-    ("for each of 600 fields and 200 kB", false),
+    ("resident kB per CRD with two fields", false),
+    ("resident kB per CRD with 600 fields and 200 kB", false),
 ];
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let rounds = (0..ROUNDS).map(|_| round(bench)).collect::<Result<Vec<_>, _>>()?;
     let figures = |row: usize| rounds.iter().map(|it| it[row]).collect::<Vec<_>>();
-    let title = "Custom kinds: least / **median** / most of five rounds";
-    let mut table = Table::new(title, &["", "", "against ConfigMaps"]);
+    let title = "Custom resources: min / **median** / max of five rounds";
+    let mut table = Table::new(title, &["", "", "relative to ConfigMaps"]);
     for (row, (words, is_compared)) in ROWS.into_iter().enumerate() {
         let ratio = median(&figures(row)) / median(&figures(0));
         let ratio = if is_compared { format!("{ratio:.2}") } else { String::new() };

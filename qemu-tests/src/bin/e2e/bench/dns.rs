@@ -19,8 +19,6 @@ const PACKAGES: &str = "knot libbpf1 libcap-ng0 libdnssec9 libknot13 liblmdb0 li
     unbound libevent-2.1-7 libexpat1 libnghttp2-14 libprotobuf-c1 libpython3.11";
 const ROUNDS: usize = 5;
 const ROUND_SECONDS: &str = "3";
-/// Target throughput, as a fraction of Unbound's.
-const GOAL: f64 = 0.8;
 /// Ports of Podium, Knot and Unbound.
 const PORTS: [u16; 3] = [25_353, 25_354, 25_355];
 const AUTHORITY: &str =
@@ -33,8 +31,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let tree = debian::unpack(&bench.cache, "name-servers", &Vec::from_iter(PACKAGES.split(' ')))?;
     let tree = tree.canonicalize()?;
     let mut table = Table::new(
-        "Names: thousands of answers for each second of the server's processor, least / **median** / most of five rounds",
-        &["Services", "questions", "Podium", "knot", "unbound", "Podium to unbound"],
+        "DNS: thousands of responses per server CPU-second, min / **median** / max of five rounds",
+        &["Services", "queries", "Podium", "knot", "unbound", "Podium / unbound"],
     );
     for services in [1000, 10_000] {
         let folder = tempfile::tempdir()?;
@@ -48,10 +46,9 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
                 }
             }
             let share = median(&rates[0]) / median(&rates[2]);
-            let verdict = if share >= GOAL { "met" } else { "**missed**" };
             let mut cells = vec![services.to_string(), load.to_owned()];
             cells.extend(rates.iter().map(|rates| spread(rates, 0)));
-            cells.push(format!("{share:.2}; goal {GOAL}: {verdict}"));
+            cells.push(format!("{share:.2}"));
             table.row(&cells);
         }
     }
@@ -125,7 +122,7 @@ fn wait_for_zone(port: u16) -> anyhow::Result<()> {
             return Ok(());
         }
     }
-    bail!("the server at port {port} does not know its names")
+    bail!("the DNS server on port {port} did not load its zone")
 }
 
 /// Returns responses per server CPU-second, because dnsperf may be the bottleneck.

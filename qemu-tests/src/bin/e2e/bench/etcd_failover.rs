@@ -12,7 +12,7 @@ use super::etcd::{Sender, connect, move_leader, put_one, status};
 
 /// Kinds of leader loss: the name in the store's benchmark, and the table label.
 pub(crate) const GAPS: [(&str, &str); 2] =
-    [("silent", "it falls silent"), ("hands-over", "it hands over")];
+    [("silent", "leader failure"), ("hands-over", "leadership transfer")];
 
 const EVERY: Duration = Duration::from_millis(10);
 /// How long writes run before the leader is stopped.

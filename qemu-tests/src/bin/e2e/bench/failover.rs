@@ -69,11 +69,16 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     rig.cluster.shut_down(LIMIT)?;
     let factor = bench.accelerator.timings_factor();
     let title = format!(
-        "A machine's power is cut: seconds, least / **median** / most of {ROUNDS}; all timings are {factor} times the defaults"
+        "Power loss: seconds, min / **median** / max of {ROUNDS}; `timings.factor` {factor}"
     );
     let mut table = Table::new(
         &title,
-        &["which", "longest gap between acknowledged writes", "replacement bound", "and Running"],
+        &[
+            "failed machine",
+            "longest gap between acknowledged writes",
+            "replacement bound",
+            "replacement Running",
+        ],
     );
     for (name, losses) in [("the leader", &leaders), ("another voter", &others)] {
         let column = |value: fn(&FailoverTimes) -> f64| {

@@ -26,8 +26,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let folder = tempfile::tempdir()?;
     let [_backend, proxies @ ..] = start(&bench.programs, folder.path())?;
     let mut table = Table::new(
-        "Gateway: thousands of requests, least / **median** / most of five rounds",
-        &["answer", "proxy", "a second", "for each second of its processor", "p99, ms"],
+        "Gateway: thousands of requests, min / **median** / max of five rounds",
+        &["response", "proxy", "per second", "per CPU-second", "p99, ms"],
     );
     for (scheme, file, bytes) in LOADS {
         let mut figures: [[Vec<f64>; 3]; 2] = Default::default();

@@ -9,16 +9,14 @@ use super::statistics::median;
 
 const SAMPLES: usize = 5;
 
-/// Target for the sum of [`PROCESSES`].
-pub(crate) const VOTER_GOAL_MIB: f64 = 40.0;
 /// Memory that `node` has dirtied: heap, stacks and relocations. The rest is its binary in the initramfs.
 pub(crate) const OWN: &str = "own";
 /// Podium's system processes on every machine.
 pub(crate) const PROCESSES: [&str; 3] = ["`init`", "`init net` and `init record`", "`node`"];
 /// Row label for the per-pod shim.
-pub(crate) const SHIM: &str = "`shim`, of one pod";
+pub(crate) const SHIM: &str = "`shim`, one pod";
 /// Row label for tmpfs usage, which includes the binaries.
-pub(crate) const FILES: &str = "of it the root file system and other tmpfs";
+pub(crate) const FILES: &str = "of which the root file system and other tmpfs";
 
 /// Pod with access to the machine's processes and memory statistics.
 const PROBE: &str = r#"

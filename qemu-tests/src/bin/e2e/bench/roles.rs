@@ -5,11 +5,9 @@ use podium_local_cluster::links::machine_name;
 
 use super::Bench;
 use super::failover::{self, VOTERS};
-use super::memory::{self, VOTER_GOAL_MIB};
+use super::memory;
 use super::single_node::LIMIT;
-use super::statistics::{Table, judged};
-
-const WORKER_GOAL_MIB: f64 = 32.0;
+use super::statistics::Table;
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let mut rig = failover::boot(bench, "bench-roles")?;
@@ -18,9 +16,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         &[
             "",
             "`node`",
-            "of it not the program's file",
+            "of which not the executable",
             "with all of `init`",
-            "goal",
             "MemTotal − MemAvailable",
         ],
     );
@@ -32,22 +29,16 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let worker = rig.ready_nodes()?.into_iter().find(|name| !voters.contains(name));
     let leader = machine_name(rig.leader()?);
     let follower = voters.iter().find(|name| **name != leader).cloned();
-    let machines = [
-        ("voter that leads", Some(leader), VOTER_GOAL_MIB),
-        ("voter", follower, VOTER_GOAL_MIB),
-        ("worker", worker, WORKER_GOAL_MIB),
-    ];
-    for (what, name, goal) in machines {
+    let machines = [("leader", Some(leader)), ("voter", follower), ("worker", worker)];
+    for (what, name) in machines {
         let used = memory::measure(&rig.kubectl, &name.context(what)?)?;
         let (node, together) = (used.of("`node`"), used.together());
         let number = |value: f64| format!("{value:.1}");
-        let goal = judged(together, goal, "MiB");
         table.row(&[
             what.to_owned(),
             number(node),
             number(used.of(memory::OWN)),
             number(together),
-            goal,
             number(used.taken()),
         ]);
     }

@@ -12,7 +12,7 @@ use podium_qemu_tests::tools::Tool;
 use super::Bench;
 use super::boot::{BaselineVm, follow};
 use super::memory::{self, Memory};
-use super::statistics::{Table, judged, processor_seconds, quantile, spread};
+use super::statistics::{Table, processor_seconds, quantile, spread};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// Time for node registration, the first leases and deferred kernel work to finish.
@@ -20,8 +20,6 @@ pub(crate) const SETTLE: Duration = Duration::from_secs(15);
 const IDLE_WINDOWS: usize = 6;
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const PODS: usize = 50;
-/// Pod start latency targets for p50 and p99.
-const START_GOALS_MS: [f64; 2] = [445.0, 655.0];
 /// Minor version of the kubectl that starts the pods.
 const KUBECTL: u32 = 37;
 
@@ -62,8 +60,8 @@ fn idle_windows(process: u32) -> anyhow::Result<Vec<f64>> {
 
 fn idle_table(bare: &[f64], podium: &[f64]) -> String {
     let mut table = Table::new(
-        "Idle: percent of one of the host's processors that QEMU takes, least / **median** / most of six times 10 s",
-        &["same kernel, sleeping program", "Podium, Ready, no pods"],
+        "Idle CPU: QEMU's usage in percent of one host core, min / **median** / max of six 10 s samples",
+        &["baseline (same kernel, sleeping PID 1)", "Podium, Ready, no pods"],
     );
     table.row(&[spread(bare, 2), spread(podium, 2)]);
     table.finish()
@@ -72,28 +70,28 @@ fn idle_table(bare: &[f64], podium: &[f64]) -> String {
 fn memory_table(used: &Memory) -> String {
     let mut table = Table::new(
         "Memory, idle with one pod: MiB, medians of five; processes by proportional set size",
-        &["what", "MiB", "goal"],
+        &["item", "MiB"],
     );
-    let mut row = |name: &str, value: f64, goal: String| {
-        table.row(&[name.to_owned(), format!("{value:.1}"), goal]);
+    let mut row = |name: &str, value: f64| {
+        table.row(&[name.to_owned(), format!("{value:.1}")]);
     };
     for name in memory::PROCESSES {
-        row(name, used.of(name), String::new());
+        row(name, used.of(name));
     }
-    row("these together", used.together(), judged(used.together(), memory::VOTER_GOAL_MIB, "MiB"));
-    row(memory::SHIM, used.of(memory::SHIM), String::new());
-    row("MemTotal − MemAvailable", used.taken(), String::new());
-    row(memory::FILES, used.of(memory::FILES), String::new());
+    row("sum of the above", used.together());
+    row(memory::SHIM, used.of(memory::SHIM));
+    row("MemTotal − MemAvailable", used.taken());
+    row(memory::FILES, used.of(memory::FILES));
     table.finish()
 }
 
 /// Pod startup phases, as seen in watch output. Status updates in quick succession are coalesced and count toward the earlier phase.
 const PHASES: [&str; 5] = [
-    "kubectl starts and sends it",
-    "it is bound to the node",
+    "kubectl starts and sends the request",
+    "scheduling",
     "token, volumes, shim and network",
-    "the sidecar runs",
-    "the container runs",
+    "sidecar start",
+    "container start",
 ];
 const COLUMNS: &str = "custom-columns=A:.metadata.name,B:.spec.nodeName,C:.status.podIP,\
     D:.status.initContainerStatuses[0].state.running.startedAt,E:.status.containerStatuses[0].state.running.startedAt";
@@ -112,24 +110,22 @@ fn pods(kubectl: &Tool) -> anyhow::Result<String> {
     drop(watch);
     let mut table = Table::new(
         &format!(
-            "Pods with token and sidecar: seconds until Running, image present, one at a time, {PODS} pods"
+            "Pod start latency with a token and a sidecar: seconds until Running, image present, one at a time, {PODS} pods"
         ),
-        &["phase", "p50", "p99", "goal"],
+        &["phase", "p50", "p99"],
     );
     let between = |from: usize, to: usize| {
         let values: Vec<f64> = starts.iter().map(|at| (at[to] - at[from]).as_secs_f64()).collect();
         [0.5, 0.99].map(|share| quantile(&values, share))
     };
-    let mut row = |name: &str, [p50, p99]: [f64; 2], goal: String| {
-        table.row(&[name.to_owned(), format!("{p50:.2}"), format!("{p99:.2}"), goal]);
+    let mut row = |name: &str, [p50, p99]: [f64; 2]| {
+        table.row(&[name.to_owned(), format!("{p50:.2}"), format!("{p99:.2}")]);
     };
     for (number, phase) in PHASES.into_iter().enumerate() {
-        row(phase, between(number, number + 1), String::new());
+        row(phase, between(number, number + 1));
     }
-    let whole = between(0, PHASES.len());
-    let goals = [0, 1].map(|it| judged(whole[it] * 1e3, START_GOALS_MS[it], "ms"));
-    row("**from the start of `kubectl apply`**", whole, goals.join("; "));
-    row("**from the watch's first event of the pod**", between(1, PHASES.len()), String::new());
+    row("**from the start of `kubectl apply`**", between(0, PHASES.len()));
+    row("**from the pod's first watch event**", between(1, PHASES.len()));
     Ok(table.finish())
 }
 

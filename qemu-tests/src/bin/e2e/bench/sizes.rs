@@ -1,12 +1,10 @@
 //! Sizes of the unified kernel image (UKI) and of its binaries.
 
 use super::Bench;
-use super::statistics::{Table, judged};
-
-const UKI_GOAL_MIB: f64 = 40.0;
+use super::statistics::Table;
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
-    let mut table = Table::new("Size", &["what", "MiB", "goal"]);
+    let mut table = Table::new("Size", &["item", "MiB"]);
     let parts = [
         ("UKI", bench.image.uki()),
         ("kernel", bench.image.kernel()),
@@ -17,9 +15,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     ];
     for (name, path) in parts {
         let mebibytes = std::fs::metadata(&path)?.len() as f64 / f64::from(1 << 20);
-        let goal =
-            if name == "UKI" { judged(mebibytes, UKI_GOAL_MIB, "MiB") } else { String::new() };
-        table.row(&[name.to_owned(), format!("{mebibytes:.1}"), goal]);
+        table.row(&[name.to_owned(), format!("{mebibytes:.1}")]);
     }
     Ok(table.finish())
 }

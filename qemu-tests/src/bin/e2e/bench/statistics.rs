@@ -23,15 +23,6 @@ pub(crate) fn spread(values: &[f64], digits: usize) -> String {
     format!("{least:.digits$} / **{:.digits$}** / {most:.digits$}", median(values))
 }
 
-/// Formats a target and the amount by which `value` misses it.
-pub(crate) fn judged(value: f64, goal: f64, unit: &str) -> String {
-    if value <= goal {
-        format!("goal {goal:.1} {unit}: met")
-    } else {
-        format!("goal {goal:.1} {unit}: **missed by {:.2} {unit}**", value - goal)
-    }
-}
-
 /// A Markdown table.
 pub(crate) struct Table {
     text: String,
@@ -68,8 +59,8 @@ pub(crate) fn host(bench: &Bench) -> anyhow::Result<String> {
     let version =
         String::from_utf8_lossy(&version.stdout).lines().next().unwrap_or_default().to_owned();
     Ok(format!(
-        "\nHost: {processors} processors ({}), {memory} GiB, Linux {}; {version}, {:?}. Guests: 2 processors, \
-         512 MiB where nothing else is said.\n",
+        "\nHost: {processors} CPUs ({}), {memory} GiB, Linux {}; {version}, {:?}. Guests: 2 CPUs, \
+         512 MiB unless noted.\n",
         model.map_or("unknown", |(_, model)| model),
         read("/proc/sys/kernel/osrelease").trim(),
         bench.accelerator,

@@ -54,7 +54,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     }
     let _ = std::fs::remove_dir_all(&folder);
     let mut table = Table::new(
-        "Store: commits a second, least / **median** / most of five rounds, and the median of each round's p99",
+        "Store: commits per second, min / **median** / max of five rounds, and the median of each round's p99",
         &[
             "members",
             "clients",
@@ -62,7 +62,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
             "p99",
             "etcd 3.4",
             "p99",
-            "etcd's clients' processor time",
+            "CPU of etcd's clients",
         ],
     );
     for (key, rates) in &ours.rates {
@@ -75,12 +75,12 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
             milliseconds(&rates.p99),
             spread(&other.commits, 0),
             milliseconds(&other.p99),
-            format!("{:.0} % of one", super::statistics::median(&other.client_share) * 100.0),
+            format!("{:.0} % of a core", super::statistics::median(&other.client_share) * 100.0),
         ]);
     }
     let mut gaps = Table::new(
-        "Store: milliseconds without an acknowledged write when the leader of three goes, least / **median** / most of five rounds",
-        &["how it goes", "Podium's store", "etcd 3.4"],
+        "Store: write outage in ms on a leader change with three members, min / **median** / max of five rounds",
+        &["event", "Podium's store", "etcd 3.4"],
     );
     for (name, words) in GAPS {
         let of = |results: &Results| results.gaps.get(name).map(|gaps| spread(gaps, 0));

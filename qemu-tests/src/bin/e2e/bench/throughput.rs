@@ -33,8 +33,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         ("routes", |config| config.cluster.overlay = Some("routes".to_owned())),
     ];
     let mut table = Table::new(
-        "Pod to pod between two machines, TCP, one stream: Mbit/s, least / **median** / most of five",
-        &["", "pod network", "machines' own network, same machines", "ratio of the medians"],
+        "Pod to pod between two machines, TCP, one stream: Mbit/s, min / **median** / max of five",
+        &["", "pod network", "host network", "ratio of the medians"],
     );
     for (name, adjust) in overlays {
         let options = ClusterOptions {

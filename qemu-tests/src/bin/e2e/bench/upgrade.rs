@@ -21,7 +21,6 @@ const LOOK: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(600);
 /// Duration of the idle flight recorder measurement.
 const IDLE: Duration = Duration::from_secs(600);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Pod that reads the flight recorder's files.
 const WATCHER: &str = "
@@ -59,11 +58,9 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let all = ways.values().filter_map(|way| way.blessed).fold(0.0, f64::max);
     let factor = bench.accelerator.timings_factor();
     let title = format!(
-        "Three machines go to another version: all serve with it after **{all:.0} s**. Seconds of each; all timings are {factor} times the \
-         defaults"
+        "Rolling upgrade of three machines: **{all:.0} s** in total. Seconds per machine; `timings.factor` {factor}"
     );
-    let columns =
-        ["machine", "its pods leave", "shutdown and firmware", "boot", "until it is blessed"];
+    let columns = ["machine", "drain", "shutdown and firmware", "boot", "boot assessment"];
     let mut table = Table::new(&title, &columns);
     for (name, way) in ways {
         let span =
@@ -72,9 +69,9 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         let parts = [span(way.cordoned, way.down), away, way.boot, span(way.up, way.blessed)];
         table.row(&[vec![name], parts.map(|part| format!("{part:.1}")).to_vec()].concat());
     }
-    let daily = recorded(&mut rig)? * DAY.as_secs() / IDLE.as_secs();
+    let (bytes, seconds) = (recorded(&mut rig)?, IDLE.as_secs());
     let recorder =
-        format!("\nThe flight recorder of an idle machine writes {} KiB a day.\n", daily / 1024);
+        format!("\nThe flight recorder of an idle machine wrote {bytes} bytes in {seconds} s.\n");
     Ok(table.finish() + &recorder)
 }
 
@@ -84,7 +81,7 @@ fn follow(rig: &mut Rig, next: &NextVersion) -> anyhow::Result<BTreeMap<String, 
     next.ask(rig)?;
     let mut ways = BTreeMap::<String, UpgradeTimeline>::new();
     while ways.len() < usize::from(COUNT) || ways.values().any(|way| way.blessed.is_none()) {
-        ensure!(started.elapsed() < limit, "the machines do not get there: {ways:?}");
+        ensure!(started.elapsed() < limit, "the upgrade timed out: {ways:?}");
         let at = started.elapsed().as_secs_f64();
         // The API server may be shutting down.
         let nodes = rig.list("/api/v1/nodes").unwrap_or_default();

@@ -21,8 +21,6 @@ pub(crate) struct Case {
     /// Expected substrings of the cause and of the remedy.
     pub(crate) cause: &'static [&'static str],
     pub(crate) next: &'static [&'static str],
-    /// Whether detection depends on timeouts that `timings.factor` scales.
-    pub(crate) waits: bool,
     /// Injects the fault. Detection time starts when this returns.
     pub(crate) inject: FaultAction,
     /// Runs between polls.
@@ -37,12 +35,11 @@ const WORKLOAD: Case = Case {
     reason: "",
     cause: &[],
     next: &[],
-    waits: false,
     inject: |_| Ok(()),
     meanwhile: |_| Ok(()),
     heal: |_| Ok(()),
 };
-const MACHINE: Case = Case { about: "node/VICTIM", waits: true, ..WORKLOAD };
+const MACHINE: Case = Case { about: "node/VICTIM", ..WORKLOAD };
 
 pub(crate) const CASES: [Case; 15] = [
     Case {
@@ -204,8 +201,6 @@ pub(crate) const CASES: [Case; 15] = [
         reason: "NameserversSilent",
         cause: &["VICTIM", "10.77.0.1"],
         next: &["nameservers", "VICTIM"],
-        // DNS timeouts do not depend on `timings.factor`.
-        waits: false,
         inject: |stage| {
             stage.run(ASK_FOR_NAMES, |_| {})?;
             stage.inject(&Fault::Names(false))
