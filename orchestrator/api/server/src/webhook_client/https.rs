@@ -1,14 +1,14 @@
-//! The way to servers of others that a machine has: HTTP/1.1 over TLS, to URLs and to the pods of Services.
+//! HTTPS client for webhooks and other third-party servers: HTTP/1.1 over TLS, to URLs and to the pods of Services.
 //!
 //! ```text
-//!  Callee ── [`doors`] ──► a kept connection, or a new one ── [`tls`] ──► one request ──► an answer with an end
+//!  Callee ── endpoints ──► pooled or new connection ── TLS ──► one request ──► size-limited response
 //! ```
 //!
-//! A pod is reached through its node ([`PodStreams::reach`]), so from every voter, and whatever slices say it is nothing but a pod of
-//! the Service's namespace. A redirect is an error unless the call asks to follow it.
+//! Pods are dialled through their node ([`PodStreams::reach`]). This works from every voter, and limits targets to pods in the Service's
+//! namespace regardless of EndpointSlice contents. A redirect is an error unless the call asks to follow it.
 //!
-//! A URL is reached through `machine.proxy`. If that fails, it is dialled directly: an internal webhook or OIDC provider that is
-//! missing from `except` must not lock users out of the cluster.
+//! A URL is reached through `machine.proxy`. If that fails, it is dialled directly: an internal webhook or OIDC provider that is missing
+//! from `except` must not lock users out of the cluster.
 
 use std::borrow::Cow;
 use std::future::ready;

@@ -75,7 +75,7 @@ fn an_address_outlives_its_node() -> anyhow::Result<()> {
     let seconds = answered_after(web, began)?;
     let (real, which) = (seconds / factor, if victim == leader { "the leader" } else { "a voter" });
     println!(
-        "power cut of {which} that announces, to an answer: {seconds:.1} s; {real:.1} s at real timings"
+        "address failover after a power cut of {which}: {seconds:.1} s at timing factor {factor}"
     );
     ensure!(victim == leader || real <= MOVES_WITHIN, "the address has moved too late");
     rig.cluster.power_on()?;
@@ -116,10 +116,7 @@ fn the_api_outlives_its_machine(rig: &mut Rig, factor: f64) -> anyhow::Result<()
     rig.cluster.machine(victim).cut_power()?;
     rig.until("the API at its address again", answers)?;
     let seconds = began.elapsed().as_secs_f64();
-    println!(
-        "the same for the API, by kubectl: {seconds:.1} s; {:.1} s at real timings",
-        seconds / factor
-    );
+    println!("API address failover: {seconds:.1} s at timing factor {factor}");
     Ok(())
 }
 
