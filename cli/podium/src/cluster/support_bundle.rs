@@ -240,7 +240,7 @@ mod tests {
             assert!(files[file].contains(words), "{words} in {}", files[file]);
         }
         assert_eq!(files["missing.txt"], missing);
-        let expected = "leases: not now\nhow n2 is: n2 cannot be reached\nwhat n2 said: n2 cannot be reached\n";
+        let expected = "leases: not now\nstatus of n2: n2 cannot be reached\nlog of n2: n2 cannot be reached\n";
         assert_eq!(missing, expected);
     }
 }
