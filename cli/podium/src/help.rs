@@ -1,9 +1,12 @@
 //! Help output: commands grouped by task, examples, and suggestions for mistyped commands.
 
+use std::ffi::OsString;
+
 use clap::error::{ContextKind, ContextValue};
-use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use clap::{Command, CommandFactory as _, FromArgMatches as _, ValueEnum as _};
 
 use crate::Arguments;
+use crate::output::Format;
 
 #[cfg(test)]
 mod tests;
@@ -47,10 +50,25 @@ pub(crate) fn command() -> Command {
 
 /// Parses a command line, including the executable's name.
 pub(crate) fn parse(
-    words: impl IntoIterator<Item = impl Into<std::ffi::OsString> + Clone>,
+    words: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<Arguments, clap::Error> {
-    let matches = command().try_get_matches_from(words).map_err(with_safe_suggestions)?;
-    Arguments::from_arg_matches(&matches)
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let matches = command().try_get_matches_from(&words).or_else(|error| {
+        command().try_get_matches_from(with_capture_file(words)).map_err(|_| error)
+    });
+    Arguments::from_arg_matches(&matches.map_err(with_safe_suggestions)?)
+}
+
+/// Rewrites `capture -o FILE` to `capture --out FILE`. That spelling is older than the global `-o FORMAT`, and clap cannot declare both.
+fn with_capture_file(mut words: Vec<OsString>) -> Vec<OsString> {
+    let mut rest = words.iter_mut().skip_while(|word| *word != "capture").peekable();
+    while let Some(word) = rest.next() {
+        let value = rest.peek().map(|value| value.to_string_lossy());
+        if word == "-o" && value.is_some_and(|value| Format::from_str(&value, false).is_err()) {
+            *word = "--out".into();
+        }
+    }
+    words
 }
 
 fn with_examples(command: Command, parent: &str) -> Command {

@@ -126,3 +126,13 @@ fn row(argument: &Arg) -> String {
     help.extend(argument.get_env().map(|it| format!(" Environment: `{}`.", it.display())));
     format!("| {} | {} |\n", names.join(", ").replace('|', "\\|"), help.replace('|', "\\|"))
 }
+
+#[test]
+fn capture_takes_a_file_or_a_format_after_short_o() {
+    let parsed = |line: &str| format!("{:?}", parse(line.split(' ')).expect(line));
+    assert_eq!(
+        parsed("podium capture n1 -o a.pcap -o json"),
+        parsed("podium capture n1 --out a.pcap --output json")
+    );
+    assert!(parse(["podium", "status", "-o", "a.pcap"]).is_err());
+}
