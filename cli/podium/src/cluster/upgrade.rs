@@ -280,6 +280,10 @@ fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
     let ended = progress::until(Duration::MAX, LOOK, || match read(api) {
         Ok(Some(object)) => {
             heard = Instant::now();
+            if object["status"]["observedGeneration"].as_i64() < Some(generation) {
+                // The status still describes the previous request.
+                return Ok(None);
+            }
             let lines = steps(&object);
             lines.iter().filter(|line| !told.contains(*line)).for_each(progress::note);
             told = lines;
