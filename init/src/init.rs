@@ -182,7 +182,7 @@ impl Init {
                 match self.boots.bless() {
                     Ok(()) => say(&format!("version {} is blessed", self.release.version)),
                     Err(error) => {
-                        warn(&format!("cannot mark the running version as good: {error}"))
+                        warn(&format!("cannot mark the running version as good: {error}"));
                     }
                 }
                 self.broadcast(&Event::Slots(self.boots.status().clone()));

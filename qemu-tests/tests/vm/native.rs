@@ -263,7 +263,7 @@ fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T>
     loop {
         match attempt() {
             Err(_) if started.elapsed() < PATIENCE => {
-                std::thread::sleep(Duration::from_millis(200))
+                std::thread::sleep(Duration::from_millis(200));
             }
             result => return result,
         }

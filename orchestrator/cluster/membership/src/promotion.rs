@@ -108,7 +108,7 @@ impl MembershipContext {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!("cannot fetch the member list from any voter: {error:#}")
+                    tracing::debug!("cannot fetch the member list from any voter: {error:#}");
                 }
             }
         }

@@ -51,7 +51,7 @@ impl Channel {
                 }
                 match self.look().await {
                     Ok(Some(version)) => {
-                        tracing::info!(%version, "the channel has a later version")
+                        tracing::info!(%version, "the channel has a later version");
                     }
                     Ok(None) => {}
                     Err(reason) => tracing::warn!("cannot check the release channel: {reason}"),

@@ -47,7 +47,7 @@ impl Sources {
             match timeout(PATIENCE, self.ask(&machine, &image.digest)).await {
                 Ok(Ok(offer)) => return Ok(offer),
                 Ok(Err(reason)) => {
-                    last = Some(format!("cannot fetch the image from {machine}: {reason}"))
+                    last = Some(format!("cannot fetch the image from {machine}: {reason}"));
                 }
                 Err(_) => last = Some(format!("timed out fetching the image from {machine}")),
             }

@@ -354,7 +354,7 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
         match pipeline.barrier().await {
             Ok(revision) => return Input::Fenced { run, revision },
             Err(status) => {
-                tracing::debug!(message = status.message, "barrier write failed; retrying")
+                tracing::debug!(message = status.message, "barrier write failed; retrying");
             }
         }
         surroundings.sleep(AGAIN).await;

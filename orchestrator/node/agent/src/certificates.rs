@@ -176,7 +176,7 @@ impl Renewal {
                     ));
                 }
                 Err(error) => {
-                    tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status")
+                    tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status");
                 }
             }
         }

@@ -90,7 +90,7 @@ pub(crate) async fn run(maker: ManifestInstaller) {
             Ok(left) => tracing::debug!(left, "some bootstrap manifests are still pending"),
             Err(StoreError::Stopped { .. }) => return,
             Err(error) => {
-                tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry")
+                tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry");
             }
         }
         tokio::time::sleep(wait).await;
@@ -182,7 +182,7 @@ impl ManifestInstaller {
                 return Ok(true);
             }
             CreateOutcome::Waits if attempt == QUIET_ATTEMPTS => {
-                self.tell(&document, &message).await
+                self.tell(&document, &message).await;
             }
             CreateOutcome::Waits => {}
         }

@@ -326,13 +326,13 @@ impl PodLifecycle {
             }
             PodEvent::EndpointWithdrawn => self.on_withdrawn(),
             PodEvent::SandboxStopped => {
-                self.on_torn_down(teardown::TeardownResult::Sandbox, now, out)
+                self.on_torn_down(teardown::TeardownResult::Sandbox, now, out);
             }
             PodEvent::NetworkDetached => {
-                self.on_torn_down(teardown::TeardownResult::Network, now, out)
+                self.on_torn_down(teardown::TeardownResult::Network, now, out);
             }
             PodEvent::VolumesRemoved => {
-                self.on_torn_down(teardown::TeardownResult::Volumes, now, out)
+                self.on_torn_down(teardown::TeardownResult::Volumes, now, out);
             }
             PodEvent::TeardownFailed { message } => self.on_teardown_failed(&message, now, out),
         }

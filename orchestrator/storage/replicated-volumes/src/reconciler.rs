@@ -194,7 +194,7 @@ impl VolumeReconciler {
             (DiskOperation::Unmount, Some((MountRequest::Unmount, _))) => self.settle(outcome),
             (DiskOperation::Grow(bytes), _) if is_done => self.session.grown_to = bytes,
             (DiskOperation::Freeze, _) if is_done => {
-                self.session.frost = primary::FreezeState::Since(now)
+                self.session.frost = primary::FreezeState::Since(now);
             }
             (DiskOperation::Thaw | DiskOperation::Open { .. }, _) if is_done => {
                 self.session.frost = primary::FreezeState::None;
@@ -395,10 +395,10 @@ impl VolumeReconciler {
         match &work {
             DiskOperation::Offer => (self.file.fenced_in, self.file.fresh_offer) = (None, None),
             DiskOperation::Join { leg, .. } => {
-                self.session.peers.entry(*leg).or_default().begin_join()
+                self.session.peers.entry(*leg).or_default().begin_join();
             }
             DiskOperation::Freeze | DiskOperation::Thaw => {
-                self.session.frost = primary::FreezeState::Unknown
+                self.session.frost = primary::FreezeState::Unknown;
             }
             _ => {}
         }
@@ -457,13 +457,13 @@ impl File {
             }
             // An existing file keeps its size.
             (DiskOperation::Make { .. }, Ok(())) => {
-                (self.sized_for, self.is_erased) = (Some(0), false)
+                (self.sized_for, self.is_erased) = (Some(0), false);
             }
             (DiskOperation::Enlarge(bytes), Ok(())) => self.sized_for = Some(*bytes),
             (DiskOperation::Erase, Ok(())) => (self.sized_for, self.is_erased) = (None, true),
             (DiskOperation::Offer, Ok(())) => self.fresh_offer = Some(None),
             (DiskOperation::Fence, Ok(())) => {
-                (self.fenced_in, self.fresh_offer) = (Some(epoch), None)
+                (self.fenced_in, self.fresh_offer) = (Some(epoch), None);
             }
             (DiskOperation::Open { .. } | DiskOperation::Grow(_), _) => {}
             (

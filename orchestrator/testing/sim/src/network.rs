@@ -151,7 +151,7 @@ impl Network {
             }
             let (network, work, reply) = (self.clone(), work.clone(), reply.clone());
             drop(spawn_in(Incarnation::HARNESS, async move {
-                network.carry(from, to, work, reply).await
+                network.carry(from, to, work, reply).await;
             }));
         }
         drop(reply);

@@ -257,10 +257,10 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
                 | WorkloadKind::Upgrade => clients.act(),
                 WorkloadKind::Orchestrator if executor::with(|core| core.one_in(6)) => users.act(),
                 WorkloadKind::Workloads if executor::with(|core| core.one_in(15)) => {
-                    users.run_workloads()
+                    users.run_workloads();
                 }
                 WorkloadKind::Claims if executor::with(|core| core.one_in(15)) => {
-                    users.use_claims()
+                    users.use_claims();
                 }
                 WorkloadKind::Tenants if executor::with(|core| core.one_in(200)) => users.reweigh(),
                 WorkloadKind::Orchestrator

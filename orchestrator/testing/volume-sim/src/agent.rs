@@ -52,7 +52,7 @@ impl Simulation {
         match agent.call.take().filter(|_| is_done) {
             Some((MountRequest::Mount, _)) => agent.has_pod = true,
             Some((MountRequest::Unmount, _)) => {
-                (agent.is_staged, agent.is_leaving) = (false, false)
+                (agent.is_staged, agent.is_leaving) = (false, false);
             }
             None => {}
         }

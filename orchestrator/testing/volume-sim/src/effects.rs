@@ -131,7 +131,7 @@ impl Simulation {
             (DiskOperation::Seed(id), _) => {
                 match array.legs.get_mut(&id).map(|leg| &mut leg.member) {
                     Some(MemberState::Seeding(block)) if *block as u64 + 1 < array.size => {
-                        *block += 1
+                        *block += 1;
                     }
                     _ => array.recover(id, if trusts_seed { 0 } else { array.bits }),
                 }

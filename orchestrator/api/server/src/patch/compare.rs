@@ -108,7 +108,8 @@ impl Changes {
             match old.get(name) {
                 Some(before) => changes.compare(place, before, value),
                 None => {
-                    changes.written = FieldSet::of_value(place, parts != Granularity::Fields, value)
+                    changes.written =
+                        FieldSet::of_value(place, parts != Granularity::Fields, value);
                 }
             }
             self.put(path_element::field(name), changes);

@@ -72,7 +72,7 @@ impl<'a> UnknownFields<'a> {
     fn copy(self, cursor: Cursor<'_>, value: &mut Value, source: &Value) {
         match (value, source) {
             (Value::Object(fields), Value::Object(source)) => {
-                self.copy_fields(cursor, fields, source)
+                self.copy_fields(cursor, fields, source);
             }
             (Value::Array(items), Value::Array(source)) => self.copy_items(cursor, items, source),
             _ => {}

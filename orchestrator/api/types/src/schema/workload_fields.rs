@@ -60,7 +60,7 @@ fn walk(
 ) {
     match shape {
         FieldType::List(item) | FieldType::Map(item) => {
-            walk(item, &format!("{path}[0]"), classes, found)
+            walk(item, &format!("{path}[0]"), classes, found);
         }
         FieldType::Object(index) => {
             let ty = Tree::built_in().ty(*index);

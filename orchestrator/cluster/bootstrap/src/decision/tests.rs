@@ -144,7 +144,7 @@ impl Model {
                     self.formed.insert(set.cluster, set);
                 }
                 Intent::Join { cluster, .. } => {
-                    self.slots[at].standing = BootstrapState::Worker(cluster)
+                    self.slots[at].standing = BootstrapState::Worker(cluster);
                 }
             }
         }

@@ -180,7 +180,7 @@ impl ApprovalHandler {
             }
             match maintenance::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
                 MaintenanceResponse::Done(said) => {
-                    tracing::info!("{name} is approved, and {}", plain(&said))
+                    tracing::info!("{name} is approved, and {}", plain(&said));
                 }
                 MaintenanceResponse::Refused(why) => return Ok(Some(plain(&why))),
                 MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => break,

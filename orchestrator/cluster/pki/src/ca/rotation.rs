@@ -151,7 +151,7 @@ impl RotationController {
         };
         match self.pipeline.store().transact_in(term, transaction).await {
             Ok(Outcome::Committed { .. }) => {
-                tracing::info!(%key, ?turn, "key rotation advanced to the next phase")
+                tracing::info!(%key, ?turn, "key rotation advanced to the next phase");
             }
             // A concurrent rotation request changed the record, which triggers another pass.
             Ok(Outcome::Refused { .. }) => {}
@@ -168,7 +168,7 @@ impl RotationController {
         let Some(step) = published.and_then(|it| it.step(view)) else { return true };
         let made = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
         made.inspect_err(|status| {
-            tracing::debug!(message = status.message, "cannot publish the trust bundle yet")
+            tracing::debug!(message = status.message, "cannot publish the trust bundle yet");
         })
         .is_ok()
     }

@@ -62,7 +62,7 @@ impl<R: AsyncRuntime> Core<R> {
             match self.retire(index).await {
                 Ok(()) => *rotation = Rotation::NotBegun,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot retire the previous encryption key yet")
+                    tracing::warn!(%error, "cannot retire the previous encryption key yet");
                 }
             }
         }

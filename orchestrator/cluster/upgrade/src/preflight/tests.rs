@@ -93,7 +93,7 @@ fn each_invalid_upgrade_fails_its_check() {
         }),
         ("firmware", "not known yet", |it| it.machine.slots.partition = None),
         ("digest", "\"0.2.0\" is not a valid image digest", |it| {
-            it.image.digest = "0.2.0".to_owned()
+            it.image.digest = "0.2.0".to_owned();
         }),
         ("signature", "not signed", |it| it.machine.keys = vec![public(1)]),
         ("signature", "none of the cluster's 1 keys", |it| {

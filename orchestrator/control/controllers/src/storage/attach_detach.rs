@@ -105,7 +105,7 @@ fn concerned<'a>(world: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a 
             nodes.extend(pods.filter(|pod| pod.bound()).map(|pod| &*pod.node));
         }
         TypedView::Volume(volume) => {
-            volumes.extend(volume.unique_name.iter().flat_map(|it| called(it)))
+            volumes.extend(volume.unique_name.iter().flat_map(|it| called(it)));
         }
         TypedView::Attachment(attachment) => {
             nodes.insert(&attachment.node);

@@ -100,7 +100,7 @@ impl ReconcilePass<'_> {
             }
             (FreezeState::Since(_), None) if is_leaving => {}
             (FreezeState::Since(_) | FreezeState::Unknown, _) => {
-                self.todo.works.insert(0, DiskOperation::Thaw)
+                self.todo.works.insert(0, DiskOperation::Thaw);
             }
             (FreezeState::None, Some(_)) if now >= self.keeper.session.freeze_at => {
                 self.todo.works.push(DiskOperation::Freeze);

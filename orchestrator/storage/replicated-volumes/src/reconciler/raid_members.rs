@@ -146,7 +146,7 @@ impl ReconcilePass<'_> {
         match hold {
             _ if is_broken && is_spare => self.call_stale(id),
             _ if leg.state == RaidMemberState::Failed => {
-                self.keeper.retreat("the volume's last in-sync replica has failed")
+                self.keeper.retreat("the volume's last in-sync replica has failed");
             }
             Some(hold) if !is_broken => self.heal_or_call_stale(id, leg, hold, is_spare),
             Some(_) | None => {}

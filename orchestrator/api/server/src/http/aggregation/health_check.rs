@@ -154,7 +154,7 @@ impl Aggregator {
     async fn write(&self, step: Step) -> bool {
         let made = step_executor::make(&self.pipeline, &User::system("aggregator"), step).await;
         made.inspect_err(|status| {
-            tracing::debug!(message = status.message, "cannot update the APIService status yet")
+            tracing::debug!(message = status.message, "cannot update the APIService status yet");
         })
         .is_ok()
     }

@@ -81,7 +81,7 @@ impl Server {
         crate::panics::spawn(async move {
             match socket.await {
                 Ok(socket) if is_spdy => {
-                    spdy_streams::serve(websocket::joined(socket), target).await
+                    spdy_streams::serve(websocket::joined(socket), target).await;
                 }
                 Ok(socket) => {
                     channels::serve(socket, &ports, &target, ChannelEncoding::of(protocol)).await;

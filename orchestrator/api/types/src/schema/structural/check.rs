@@ -99,7 +99,7 @@ impl Check<'_> {
                 (Constraint::Enum(values), _) => self.one_of(values, path, value),
                 (_, Value::Null) => {}
                 (Constraint::AtLeast(..) | Constraint::AtMost(..), _) => {
-                    self.count(demand, path, value)
+                    self.count(demand, path, value);
                 }
                 (
                     Constraint::AllOf(_)
@@ -114,7 +114,7 @@ impl Check<'_> {
                 (_, Value::Number(_)) => self.number(demand, path, value),
                 (_, Value::Object(map)) => self.names(node, demand, path, map),
                 (Constraint::Unique(keys), Value::Array(items)) => {
-                    self.unique(keys, path, items, old)
+                    self.unique(keys, path, items, old);
                 }
                 _ => {}
             }

@@ -237,7 +237,7 @@ async fn node_receives_member_list_and_every_change() {
     let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
     let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
     let following = follow(Arc::new(TestDialer(Arc::clone(&voter))), mirror, move |list| {
-        drop(heard.send(list))
+        drop(heard.send(list));
     });
     let following = tokio::spawn(following);
     let mut next = async || timeout(LIMIT, told.recv()).await.expect("in time").expect("it runs");

@@ -122,7 +122,7 @@ fn encode(sayings: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
                 frames.push(Frame::Ping(id));
             }
             ClientFrame::Window => {
-                bytes.extend([0x80, 3, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 1, 0])
+                bytes.extend([0x80, 3, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 1, 0]);
             }
         }
     }
