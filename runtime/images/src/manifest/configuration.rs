@@ -30,10 +30,13 @@ pub(crate) struct RootFs {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImageDefaults {
     /// The executable and its first arguments.
+    #[serde(deserialize_with = "null_is_empty")]
     pub entrypoint: Vec<String>,
     /// Further arguments, or the whole command if there is no entrypoint.
+    #[serde(deserialize_with = "null_is_empty")]
     pub cmd: Vec<String>,
     /// `NAME=value` each.
+    #[serde(deserialize_with = "null_is_empty")]
     pub env: Vec<String>,
     /// `user[:group]`, names or numbers; empty means root.
     pub user: String,
@@ -42,9 +45,18 @@ pub struct ImageDefaults {
     /// `SIGTERM`, `TERM` or a number; empty means SIGTERM.
     pub stop_signal: String,
     /// Paths that are meant to be volumes.
+    #[serde(deserialize_with = "null_is_empty")]
     pub volumes: BTreeMap<String, serde_json::Value>,
     /// `port/protocol` each.
+    #[serde(deserialize_with = "null_is_empty")]
     pub exposed_ports: BTreeMap<String, serde_json::Value>,
+}
+
+/// Version 1 of the stored image record allows `null` for an empty collection.
+fn null_is_empty<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl Configuration {
