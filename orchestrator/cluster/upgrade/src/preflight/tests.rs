@@ -122,7 +122,7 @@ fn each_invalid_upgrade_fails_its_check() {
             it.bytes = 61 << 20;
         }),
         ("room", "51.0 MiB, and memory has 50.0 MiB free", |it| it.bytes = 51 << 20),
-        ("version", "is no version", |it| it.version = "next"),
+        ("version", "is not a valid version", |it| it.version = "next"),
     ];
     for (check, found, harm) in cases {
         let mut upgrade = good();
