@@ -19,7 +19,8 @@ const PATCH_TYPES: [(&str, &str); 2] =
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "mutations", column: "Mutations", validate_own };
-    let definition = of_cluster(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
+    let definition =
+        of_cluster(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
     ResourceDefinition { merge_marks: MERGE, ..definition }
 }
 

@@ -41,7 +41,12 @@ impl Webhooks {
     ) -> ResourceDefinition {
         let mut definition = ResourceDefinition::new(resource, kind, self);
         definition.names.categories = vec!["api-extensions".into()];
-        ResourceDefinition { scope: Scope::Cluster, counts_generations: true, merge_marks, ..definition }
+        ResourceDefinition {
+            scope: Scope::Cluster,
+            counts_generations: true,
+            merge_marks,
+            ..definition
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Deletion, Rules, Scope, Subresource};
+use crate::resource::{Deletion, ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, Column, NAME};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, defaults};

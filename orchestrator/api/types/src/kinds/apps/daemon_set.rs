@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::controller_revision::REVISION;
 use crate::defaults::{absent, text as text_or};
+use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::kinds::core::pod;
 use crate::object::{at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, integer, name, number, pairs, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, workload};

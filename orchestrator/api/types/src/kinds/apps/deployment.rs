@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::defaults::{absent, text as text_or};
+use crate::feature_annotations::{self, REBALANCE, ROLL_BACK, ROLL_ON_CHANGE};
 use crate::kinds::core::pod;
 use crate::object::{at, child_mut, i64_at, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by, retain};
-use crate::feature_annotations::{self, REBALANCE, ROLL_BACK, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::workload;

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::controller_revision::REVISION;
 use crate::defaults::{absent, each, text as text_or};
+use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::kinds::core::{persistent_volume_claim as claim, pod};
 use crate::object::{self, at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
-use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, items, metadata, text};
 use crate::{GroupResource, names, workload};

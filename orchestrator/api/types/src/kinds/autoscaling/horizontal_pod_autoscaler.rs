@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::defaults::absent;
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Conversion, ResourceDefinition, ServedVersion, Rules, Subresource};
+use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, UNKNOWN, integer, name, number, or_none};
 use crate::table::{since_creation, string};
@@ -31,7 +31,11 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         ..ResourceDefinition::of(RESOURCE, kind("v2"), Autoscaler).short(&["hpa"]).in_all()
     };
     let conversion = Some(Conversion { from_storage: v1::from_v2, to_storage: v1::to_v2 });
-    definition.forms.push(ServedVersion { kind: Arc::new(kind("v1")), conversion, fields: Vec::new() });
+    definition.forms.push(ServedVersion {
+        kind: Arc::new(kind("v1")),
+        conversion,
+        fields: Vec::new(),
+    });
     definition
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::defaults::{absent, each, text as text_or};
 use crate::kinds::core::pod;
 use crate::object::{self, at, bool_at, child_mut, i64_at, map_of};
-use crate::resource::{ResourceDefinition, Deletion, Rules, Subresource};
+use crate::resource::{Deletion, ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, condition, name, number, since, since_creation, string};

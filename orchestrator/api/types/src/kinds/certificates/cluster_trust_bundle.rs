@@ -79,7 +79,11 @@ fn belongs(report: &mut Report, name: &str, signer: &str) {
     let (metadata, spec) = (Path::Root.child("metadata"), Path::Root.child("spec"));
     if signer.is_empty() {
         if name.contains(':') {
-            report.invalid(&metadata.child("name"), name, "must not contain ':' without a signerName");
+            report.invalid(
+                &metadata.child("name"),
+                name,
+                "must not contain ':' without a signerName",
+            );
         }
         return;
     }

@@ -116,7 +116,10 @@ impl Rules for PodCertificateRequest {
         let (path, status) = (Path::Root.child("status"), &object["status"]);
         if !list_at(old, &["status", "conditions"]).is_empty() {
             if *status != old["status"] {
-                report.forbidden(&path, "may not change once the request is issued, denied or failed");
+                report.forbidden(
+                    &path,
+                    "may not change once the request is issued, denied or failed",
+                );
             }
             return;
         }
@@ -147,7 +150,11 @@ impl Rules for PodCertificateRequest {
             string("NodeName", "Node of the pod."),
             string("SignerName", "Requested signer."),
             string("State", "Signer's decision."),
-            string("UnverifiedUserAnnotations", "Annotations that the pod's author passes to the signer.").wide(),
+            string(
+                "UnverifiedUserAnnotations",
+                "Annotations that the pod's author passes to the signer.",
+            )
+            .wide(),
         ]
     }
 

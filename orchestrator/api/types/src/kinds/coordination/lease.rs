@@ -18,7 +18,10 @@ pub const LEADER: &str = "podium-leader";
 pub const BEHIND: &str = "podium.dev/behind";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition { unconditional_update: false, ..ResourceDefinition::new(RESOURCE, "Lease", Lease) }
+    ResourceDefinition {
+        unconditional_update: false,
+        ..ResourceDefinition::new(RESOURCE, "Lease", Lease)
+    }
 }
 
 struct Lease;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::kind::Kind;
 use crate::object::{i64_at, namespace as namespace_of, str_at};
-use crate::resource::{Conversion, ResourceDefinition, ServedVersion, Rules};
+use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion};
 use crate::selector::Field;
 use crate::table::{Column, NAME, name, since, string, text as text_cell};
 use crate::validation::{Path, Report, text};
@@ -29,7 +29,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let mut core = about("involvedObject");
     core.extend(["reason", "reportingComponent", "type"].map(Field::path));
     core.push(Field::read_by("source", source_of));
-    let mut definition = ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core);
+    let mut definition =
+        ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core);
     let mut fields = about("regarding");
     fields.extend(["reason", "reportingController", "type"].map(Field::path));
     definition.forms.push(ServedVersion {

@@ -10,7 +10,7 @@ use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
 use crate::object::{self, at, child_mut, map_of};
-use crate::resource::{Action, ResourceDefinition, Deletion, Rules, Scope, Subresource, Verb};
+use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::strategy::keep;

@@ -2,8 +2,8 @@
 
 mod columns;
 mod defaults;
-mod subresources;
 pub mod restart_delay;
+mod subresources;
 mod validation;
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::GroupResource;
 use crate::kind::Kind;
 use crate::object::{list_at, map_of};
 use crate::qos;
-use crate::resource::{Action, ResourceDefinition, Deletion, Rules, Subresource, Verb};
+use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by, retaining};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};

@@ -15,7 +15,10 @@ use crate::workload;
 pub const RESOURCE: GroupResource = GroupResource::new("", "podtemplates");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition { counts_generations: true, ..ResourceDefinition::new(RESOURCE, "PodTemplate", PodTemplate) }
+    ResourceDefinition {
+        counts_generations: true,
+        ..ResourceDefinition::new(RESOURCE, "PodTemplate", PodTemplate)
+    }
 }
 
 struct PodTemplate;

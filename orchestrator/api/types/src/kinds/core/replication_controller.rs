@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::kinds::apps::replica_set::ReplicaSet;
 use crate::object::{at, child_mut, i64_at, map_of};
-use crate::resource::{ResourceDefinition, Deletion, Rules};
+use crate::resource::{Deletion, ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::Column;

@@ -80,12 +80,7 @@ impl Rules for Secret {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![
-            NAME,
-            string("Type", "Type of the Secret."),
-            string("Data", "Number of entries."),
-            AGE,
-        ]
+        vec![NAME, string("Type", "Type of the Secret."), string("Data", "Number of entries."), AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

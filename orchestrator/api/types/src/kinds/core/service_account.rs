@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::GroupResource;
 use crate::kind::Kind;
-use crate::resource::{Action, ResourceDefinition, DefaultRules, Subresource, Verb};
+use crate::resource::{Action, DefaultRules, ResourceDefinition, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
 
 /// `serviceaccounts`

@@ -83,7 +83,10 @@ impl Rules for FlowSchema {
         vec![
             NAME,
             string("PriorityLevel", "Priority level of the matching requests."),
-            table::integer("MatchingPrecedence", "The matching schema with the lowest value applies."),
+            table::integer(
+                "MatchingPrecedence",
+                "The matching schema with the lowest value applies.",
+            ),
             string("DistinguisherMethod", "Method that groups requests into flows."),
             AGE,
             string("MissingPL", "Whether the priority level is missing."),

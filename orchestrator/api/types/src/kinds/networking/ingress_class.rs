@@ -68,7 +68,12 @@ impl Rules for IngressClass {
 
     fn columns(&self) -> Vec<Column> {
         let controller = string("Controller", "Controller that serves Ingresses of this class.");
-        vec![NAME, controller, string("Parameters", "Reference to the controller's configuration."), AGE]
+        vec![
+            NAME,
+            controller,
+            string("Parameters", "Reference to the controller's configuration."),
+            AGE,
+        ]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -91,7 +91,11 @@ impl Rules for NetworkPolicy {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Pod-Selector", "Pods to which the policy applies; empty selects all."), AGE]
+        vec![
+            NAME,
+            string("Pod-Selector", "Pods to which the policy applies; empty selects all."),
+            AGE,
+        ]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

@@ -117,8 +117,7 @@ fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
     }
     let Some(text) = text else { return };
     if pod_range_of(text).is_none() {
-        let why =
-            "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
+        let why = "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
         report.invalid(&path, text, why);
     } else if !ranges(object).any(Cidr::is_ipv6) {
         report.forbidden(&path, "requires an IPv6 CIDR in spec.cidrs");

@@ -14,7 +14,10 @@ use crate::{GroupResource, names};
 pub const RESOURCE: GroupResource = GroupResource::new("node.k8s.io", "runtimeclasses");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "RuntimeClass", RuntimeClass) }
+    ResourceDefinition {
+        scope: Scope::Cluster,
+        ..ResourceDefinition::new(RESOURCE, "RuntimeClass", RuntimeClass)
+    }
 }
 
 struct RuntimeClass;

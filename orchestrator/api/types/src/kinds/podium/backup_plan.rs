@@ -204,7 +204,11 @@ fn check_bucket(report: &mut Report, path: &Path<'_>, bucket: &Value) {
     let prefix = text(bucket, "prefix");
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/".contains(&byte);
     if !prefix.bytes().all(is_plain) {
-        report.invalid(&path.child("prefix"), prefix, "may contain only letters, digits, '-', '_' and '/'");
+        report.invalid(
+            &path.child("prefix"),
+            prefix,
+            "may contain only letters, digits, '-', '_' and '/'",
+        );
     }
 }
 

@@ -99,7 +99,9 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
     }
     let policy = path.child("audienceMatchPolicy");
     match text(issuer, "audienceMatchPolicy") {
-        "" if audiences.len() > 1 => report.required(&policy, "must be MatchAny when there are several audiences"),
+        "" if audiences.len() > 1 => {
+            report.required(&policy, "must be MatchAny when there are several audiences");
+        }
         "" => {}
         _ => report.one_of(&policy, &issuer["audienceMatchPolicy"], &["MatchAny"]),
     }
@@ -116,9 +118,16 @@ fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
         if !has_claim && (field == "username" || !prefix.is_empty()) {
             report.required(&path.child("claim"), "");
         } else if has_claim && field != "uid" && mapping["prefix"].is_null() {
-            report.required(&path.child("prefix"), "must be set when claim is set; use an empty string for no prefix");
+            report.required(
+                &path.child("prefix"),
+                "must be set when claim is set; use an empty string for no prefix",
+            );
         } else if is_reserved(prefix) {
-            report.invalid(&path.child("prefix"), prefix, "the prefixes system: and podium: are reserved for the cluster");
+            report.invalid(
+                &path.child("prefix"),
+                prefix,
+                "the prefixes system: and podium: are reserved for the cluster",
+            );
         }
     }
     refuse(report, path, mappings, &["extra"]);

@@ -105,7 +105,10 @@ impl Rules for JoinToken {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         let key = path.child("publicKey");
         match (object::name(object) == FOUNDING, str_at(spec, &["publicKey"])) {
-            (true, Some(_)) => report.forbidden(&key, "may not be set on the token that represents cluster.token from the machine config"),
+            (true, Some(_)) => report.forbidden(
+                &key,
+                "may not be set on the token that represents cluster.token from the machine config",
+            ),
             (false, None) => report.required(&key, "generate a token with `podium token create`"),
             (false, Some(text)) if !is_key(text) => {
                 report.invalid(&key, text, "must be 32 bytes in base64");

@@ -378,7 +378,8 @@ impl Serialize for Machine {
 
 impl<'de> Deserialize<'de> for Machine {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let SerializedMachine { api_version, kind, metadata, spec, status } = SerializedMachine::deserialize(deserializer)?;
+        let SerializedMachine { api_version, kind, metadata, spec, status } =
+            SerializedMachine::deserialize(deserializer)?;
         let expected = |found: &str, ours: &str| found.is_empty() || found == ours;
         if !expected(&api_version, <Self as k8s_openapi::Resource>::API_VERSION)
             || !expected(&kind, <Self as k8s_openapi::Resource>::KIND)

@@ -16,14 +16,21 @@ use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podrosters");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "PodRoster", PodRoster) }
+    ResourceDefinition {
+        scope: Scope::Cluster,
+        ..ResourceDefinition::new(RESOURCE, "PodRoster", PodRoster)
+    }
 }
 
 struct PodRoster;
 
 impl Rules for PodRoster {
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, integer("Identities", "Number of pod groups that policies can distinguish."), AGE]
+        vec![
+            NAME,
+            integer("Identities", "Number of pod groups that policies can distinguish."),
+            AGE,
+        ]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

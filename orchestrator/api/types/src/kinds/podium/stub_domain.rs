@@ -47,7 +47,9 @@ impl Rules for StubDomain {
             reasons.push("must have at most 63 characters between two dots".to_owned());
         }
         if format!(".{name}").ends_with(&format!(".{CLUSTER_DOMAIN}")) {
-            reasons.push(format!("{CLUSTER_DOMAIN} is served by the cluster DNS and cannot be forwarded"));
+            reasons.push(format!(
+                "{CLUSTER_DOMAIN} is served by the cluster DNS and cannot be forwarded"
+            ));
         }
         reasons
     }
@@ -56,7 +58,10 @@ impl Rules for StubDomain {
         let spec = Path::Root.child("spec");
         let path = spec.child("nameservers");
         match written(object).count() {
-            0 => report.required(&path, &format!("must list at least one nameserver for {}", object::name(object))),
+            0 => report.required(
+                &path,
+                &format!("must list at least one nameserver for {}", object::name(object)),
+            ),
             count if count > NAMESERVERS_MAX => report.too_many(&path, count, NAMESERVERS_MAX),
             _ => {}
         }

@@ -92,7 +92,11 @@ fn check_otlp(report: &mut Report, path: &Path<'_>, otlp: &Value) {
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_text = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
         if name.is_empty() || !name.bytes().all(is_word) {
-            report.invalid(&headers, name.as_str(), "a header name may contain only letters, digits, '-' and '_'");
+            report.invalid(
+                &headers,
+                name.as_str(),
+                "a header name may contain only letters, digits, '-' and '_'",
+            );
         } else if OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
             report.forbidden(&headers.key(name), "this header is set by the exporter");
         } else if !value.as_str().unwrap_or_default().bytes().all(is_text) {

@@ -24,7 +24,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget).short(&["pdb"])
+        ..ResourceDefinition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget)
+            .short(&["pdb"])
     }
 }
 

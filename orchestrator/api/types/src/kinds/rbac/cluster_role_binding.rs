@@ -11,6 +11,10 @@ pub const RESOURCE: GroupResource =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        ..ResourceDefinition::new(RESOURCE, "ClusterRoleBinding", Binding { roles: &["ClusterRole"] })
+        ..ResourceDefinition::new(
+            RESOURCE,
+            "ClusterRoleBinding",
+            Binding { roles: &["ClusterRole"] },
+        )
     }
 }

@@ -222,7 +222,12 @@ mod tests {
         serde_json::from_value(rules).expect("rules")
     }
 
-    fn on<'a>(verb: &'a str, resource: &'a str, subresource: &'a str, name: &'a str) -> ResourceAccess<'a> {
+    fn on<'a>(
+        verb: &'a str,
+        resource: &'a str,
+        subresource: &'a str,
+        name: &'a str,
+    ) -> ResourceAccess<'a> {
         ResourceAccess { verb, group: "", resource, subresource, name }
     }
 
@@ -243,7 +248,10 @@ mod tests {
         ] {
             assert!(!allows(rule, on(verb, resource, part, "")), "{verb} {resource}/{part}");
         }
-        assert!(!allows(rule, ResourceAccess { group: "metrics.k8s.io", ..on("get", "pods", "", "") }));
+        assert!(!allows(
+            rule,
+            ResourceAccess { group: "metrics.k8s.io", ..on("get", "pods", "", "") }
+        ));
         let named = &rules(
             json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "resourceNames": ["a"]}]),
         )[0];

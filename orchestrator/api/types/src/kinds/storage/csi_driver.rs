@@ -68,11 +68,27 @@ impl Rules for Driver {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            Column::new("boolean", "AttachRequired", "Whether volumes must be attached before mounting."),
-            Column::new("boolean", "PodInfoOnMount", "Whether the driver receives pod information on mount."),
-            Column::new("boolean", "StorageCapacity", "Whether the driver reports storage capacity."),
+            Column::new(
+                "boolean",
+                "AttachRequired",
+                "Whether volumes must be attached before mounting.",
+            ),
+            Column::new(
+                "boolean",
+                "PodInfoOnMount",
+                "Whether the driver receives pod information on mount.",
+            ),
+            Column::new(
+                "boolean",
+                "StorageCapacity",
+                "Whether the driver reports storage capacity.",
+            ),
             string("TokenRequests", "Audiences of the pod tokens that the driver receives."),
-            Column::new("boolean", "RequiresRepublish", "Whether volumes are republished periodically."),
+            Column::new(
+                "boolean",
+                "RequiresRepublish",
+                "Whether volumes are republished periodically.",
+            ),
             string("Modes", "Supported lifecycle modes: Persistent or Ephemeral."),
             AGE,
         ]

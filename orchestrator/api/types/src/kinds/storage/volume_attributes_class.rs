@@ -17,7 +17,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
-        ..ResourceDefinition::new(RESOURCE, "VolumeAttributesClass", AttributesClass).short(&["vac"])
+        ..ResourceDefinition::new(RESOURCE, "VolumeAttributesClass", AttributesClass)
+            .short(&["vac"])
     }
 }
 

@@ -93,10 +93,21 @@ impl Schemas {
         }
         root(report, path, schema, has_status);
         named_in_skeleton(report, (path, schema), (path, schema));
-        self.skeleton(report, path, schema, SchemaPosition { name: ROOT, in_head: None, has_past: true });
+        self.skeleton(
+            report,
+            path,
+            schema,
+            SchemaPosition { name: ROOT, in_head: None, has_past: true },
+        );
     }
 
-    fn skeleton(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosition) {
+    fn skeleton(
+        &mut self,
+        report: &mut Report,
+        path: &Path<'_>,
+        schema: &Value,
+        place: SchemaPosition,
+    ) {
         let before = report.count();
         if before >= CAUSES_MAX {
             return;

@@ -56,7 +56,8 @@ pub(super) fn from_v2(stored: &Value) -> Value {
 pub(super) fn to_v2(given: &Value) -> Value {
     let mut object = given.clone();
     map_of(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v2"));
-    let rest = json!(annotation(given, REST).and_then(|it| serde_json::from_str::<V2Fields>(it).ok()));
+    let rest =
+        json!(annotation(given, REST).and_then(|it| serde_json::from_str::<V2Fields>(it).ok()));
     if !rest.is_null() {
         set_annotation(&mut object, REST, None);
     }

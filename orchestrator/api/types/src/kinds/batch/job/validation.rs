@@ -178,7 +178,8 @@ fn success_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value
         match Indexes::parse(text).filter(|set| (1..=most).contains(&i64::from(set.end()))) {
             Some(set) => most = i64::try_from(set.count()).unwrap_or(most),
             None => {
-                let detail = "must be indexes below .spec.completions in increasing order, such as 1,3-5,7";
+                let detail =
+                    "must be indexes below .spec.completions in increasing order, such as 1,3-5,7";
                 report.invalid(&path.child("succeededIndexes"), text, detail);
             }
         }

@@ -1,10 +1,10 @@
 //! Validation of pods and pod templates.
 
-mod pvcs;
 mod container;
 mod environment;
 pub(super) mod ephemeral;
 mod probe;
+mod pvcs;
 pub(super) mod resize;
 mod restart;
 mod scheduling;

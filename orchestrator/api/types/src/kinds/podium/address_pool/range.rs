@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn ipv4_and_ipv6_ranges_never_overlap() {
-        let [v4, v6] = ["0.0.0.0/0", "::/0"].map(|it| AddressRange::network(it).expect("a network"));
+        let [v4, v6] =
+            ["0.0.0.0/0", "::/0"].map(|it| AddressRange::network(it).expect("a network"));
         assert!(!v4.overlaps(v6) && !v6.contains(v4.first()) && v6.overlaps(v6));
     }
 }

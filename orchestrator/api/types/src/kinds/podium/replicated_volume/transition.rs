@@ -57,7 +57,13 @@ pub fn check_order(
         Some(was) => was.node_name == copy.node_name && (copy.erase || !was.erase),
         None => copy.id > spec.last_copy,
     });
-    require(lasting, ("copies", "an id may not be reused, its nodeName may not change, and its erase may not be unset"))?;
+    require(
+        lasting,
+        (
+            "copies",
+            "an id may not be reused, its nodeName may not change, and its erase may not be unset",
+        ),
+    )?;
     // A missing file may reappear, so its replica is kept unless a better one exists.
     let mut marked = spec.members().filter(|it| old.status.in_sync.contains(&it.id));
     let kept = match old.in_sync().next() {
@@ -108,18 +114,27 @@ impl Transition<'_> {
         if self.takes() {
             let next = old.epoch.checked_add(1) == Some(new.epoch);
             let taken = next && new.writer == Some(self.me) && !new.open;
-            require(taken, "can only start the next epoch, as its primary and with the volume closed")?;
+            require(
+                taken,
+                "can only start the next epoch, as its primary and with the volume closed",
+            )?;
             let may = self.old.is_in_sync(self.me) || self.accepts_loss();
             return require(may, "cannot become the primary: its replica is not in sync");
         }
         if !self.writes() {
             let same = (old.writer, old.open, old.serving) == (new.writer, new.open, new.serving);
-            return require(same && (old.bytes == new.bytes || self.founds()), "is not the primary");
+            return require(
+                same && (old.bytes == new.bytes || self.founds()),
+                "is not the primary",
+            );
         }
         let stays = new.writer == old.writer && (new.open || !old.open);
         require(stays || (new.writer.is_none() && !new.open), "can only release the volume")?;
         let alone = self.is_alone() && self.old.is_in_sync(self.me);
-        require(old.open || !new.open || alone, "can only open the volume when its own replica is the only one in sync")
+        require(
+            old.open || !new.open || alone,
+            "can only open the volume when its own replica is the only one in sync",
+        )
     }
 
     fn check_in_sync(&self) -> Result<(), &'static str> {
@@ -127,13 +142,19 @@ impl Transition<'_> {
         if self.accepts_loss() {
             let mut others = new.copies.iter().filter(|it| it.id != self.me);
             let anew = self.is_alone() && others.all(|it| !it.was_in_sync);
-            return require(anew, "can only accept data loss if all other replicas are reset for a full resync");
+            return require(
+                anew,
+                "can only accept data loss if all other replicas are reset for a full resync",
+            );
         }
         let has_it_open = self.writes() && new.open;
         for &id in new.in_sync.difference(&old.in_sync) {
             let joined = has_it_open && old.copy(id).lag.joining && self.old.spec.is_member(id);
             let founds = id == self.me && self.founds();
-            require(joined || founds, "cannot mark a replica as in sync without resynchronizing it")?;
+            require(
+                joined || founds,
+                "cannot mark a replica as in sync without resynchronizing it",
+            )?;
         }
         let is_member = |id: &&CopyId| self.old.spec.is_member(**id);
         for &id in old.in_sync.difference(&new.in_sync).filter(is_member) {
@@ -149,13 +170,22 @@ impl Transition<'_> {
         let earned = !is.was_in_sync || was.was_in_sync || self.new.in_sync.contains(&id);
         require(earned, "cannot mark a replica as previously in sync")?;
         let joins = is.lag.joining && !was.lag.joining;
-        require(!joins || (self.writes() && self.new.open), "cannot start a resync unless it is the primary of the open volume")?;
+        require(
+            !joins || (self.writes() && self.new.open),
+            "cannot start a resync unless it is the primary of the open volume",
+        )?;
         if id == self.me {
             // After a reboot, the replica may have lost writes that the primary considers complete.
             let counts = self.old.status.in_sync.contains(&id) || was.lag.joining;
-            return require(!counts || is.boot == was.boot, "has rebooted, and its replica is not yet marked stale");
+            return require(
+                !counts || is.boot == was.boot,
+                "has rebooted, and its replica is not yet marked stale",
+            );
         }
-        require(said(was) == said(is), "cannot change the self-reported status of another replica")?;
+        require(
+            said(was) == said(is),
+            "cannot change the self-reported status of another replica",
+        )?;
         if !self.writes() {
             let same = (&was.offer, &was.snapshot, was.was_in_sync, &was.lag)
                 == (&is.offer, &is.snapshot, is.was_in_sync, &is.lag);

@@ -14,7 +14,10 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
         let policies = ["Always", "OnFailure", "Never"];
         report.one_of(&path.child("restartPolicy"), &container["restartPolicy"], &policies);
     } else if !rules.is_empty() {
-        report.required(&path.child("restartPolicy"), "must be set when restartPolicyRules is set; it applies when no rule matches");
+        report.required(
+            &path.child("restartPolicy"),
+            "must be set when restartPolicyRules is set; it applies when no rule matches",
+        );
     }
     let list = path.child("restartPolicyRules");
     if rules.len() > MOST_RULES {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{pvcs, environment};
+use super::{environment, pvcs};
 use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
 use crate::kinds::core::persistent_volume::validate_nfs;
 use crate::names;
